@@ -243,7 +243,7 @@ pub async fn rename(client: &Client, request: AgentRequest) -> RequestResult {
         let root = || Error::new(ErrorKind::InvalidInput, "this is the root directory");
         Ok::<_, Error>((resolved.parent, resolved.name.ok_or_else(root)?))
     };
-    let renamed = async { client.namespace().rename(entry(&from).await?, entry(&to).await?, mode).await };
+    let renamed = async { client.vfs().rename(entry(&from).await?, entry(&to).await?, mode).await };
     renamed
         .await
         .context(|| format!("rename {} to {}", String::from_utf8_lossy(&from), String::from_utf8_lossy(&to)))?;

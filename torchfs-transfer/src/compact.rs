@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::ListedStripes;
-use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_core::layout::{Profile, Stripe, StripeShape};
 use torchfs_core::meta::publish::is_staging_name;
 use torchfs_core::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
@@ -485,25 +485,8 @@ impl<'a> Compactor<'a> {
 
     /// Replaces extents by their copy at an offset of a stripe.
     async fn commit(&self, file: &SourceFile, stripe: &Stripe, offset: u32) -> Result<bool> {
-        move_extents(
-            self.client,
-            FileKey { ino: file.attr.ino, version: file.attr.version },
-            file.extents_in(stripe.id, offset),
-            stripe,
-        )
-        .await
-    }
-}
-
-/// Lets a file read the same bytes from a stripe. Returns `false` if the file was changed or removed meanwhile.
-async fn move_extents(client: &Client, file: FileKey, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
-    let FileKey { ino, version } = file;
-    let change = ContentChange { extents, stripes: vec![stripe.clone()], ..ContentChange::nothing() };
-    match client.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
-        // A client is not notified of its own changes, and may have the file open.
-        Ok(()) => client.refresh(ino).await.map(|_| true),
-        Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
-        Err(error) => Err(error),
+        let key = FileKey { ino: file.attr.ino, version: file.attr.version };
+        self.client.move_extents(key, file.extents_in(stripe.id, offset), stripe).await
     }
 }
 

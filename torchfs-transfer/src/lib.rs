@@ -85,7 +85,7 @@ pub use import::import_listing;
 pub use import::{import_lazy, import_object_lazy};
 #[doc(hidden)]
 pub use index::index_large_snapshot;
-pub use index::{IndexReport, index_snapshot, remove_snapshot_index};
+pub use index::{index_snapshot, remove_snapshot_index};
 pub use links::{LinkCount, SourceLinks, links_out_of};
 #[doc(hidden)]
 pub use objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY};
@@ -106,6 +106,8 @@ pub use sync::report::{PlannedAction, SyncReport};
 pub use sync::{
     sync_from_cluster, sync_to_cluster, sync_to_cluster_outcome, sync_within_cluster, sync_within_cluster_outcome,
 };
+#[doc(inline)]
+pub use torchfs_core::archive::indexing::IndexReport;
 pub use unpack::decompress::decompress_tree;
 pub use unpack::decompress::source::CompressedSource;
 pub use unpack::options::{ArchiveSource, UnpackOptions};

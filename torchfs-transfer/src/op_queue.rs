@@ -6,6 +6,7 @@ use crate::walk::{InodeSlot, TARGET_PARENT};
 use crate::xattr::Xattrs;
 use std::collections::VecDeque;
 use std::path::PathBuf;
+use torchfs_core::client::SharedCopy;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::publish::{PublishOp, is_content_attribute};
@@ -49,12 +50,27 @@ pub struct CopySource {
     pub refusals: u32,
     /// Whether it has several names. The target may then be one of them.
     pub is_linked: bool,
+    /// A directory with the readers of the copy, if the cluster has scopes.
+    pub directory: Option<InodeId>,
 }
 
 impl PendingOp {
     /// An operation without extended attributes.
     pub fn new(path: PathBuf, what: OpKind, slot: Option<InodeSlot>) -> Self {
         PendingOp { path, what, slot, xattrs: Xattrs::new(), source: None }
+    }
+
+    /// Whether a copy has extents that metadata has not refused.
+    pub fn is_located(&self) -> bool {
+        matches!(self.what, OpKind::Create { content: Some(_), .. }) && self.source.is_some_and(|it| it.refusals == 0)
+    }
+
+    /// The content of a copy, if the cluster has scopes.
+    pub fn shared_copy(&mut self) -> Option<SharedCopy<'_>> {
+        let CopySource { ino, directory, .. } = self.source?;
+        let OpKind::Create { content: Some(content), .. } = &mut self.what else { return None };
+        let ContentChange { extents, stripes, .. } = content;
+        Some(SharedCopy { sources: vec![ino], directory: directory?, extents, stripes })
     }
 
     /// Makes the new file a copy of this version of its source.

@@ -5,14 +5,17 @@ use super::{connect, program, stat_if_exists};
 use crate::args::{GlobalArgs, RemotePath, TokenAction, TokenArgs, TokenCreateArgs, TokenRole};
 use crate::exit::{CommandError, CommandResult};
 use crate::output::{self, json, printable, shell_quoted, short_time_text, table};
+use crate::progress::ProgressDisplay;
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use torchfs_core::Client;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::rpc::is_loopback;
 use torchfs_core::security::{ClientAccess, TokenGrant};
+use torchfs_core::{Client, Progress};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -53,12 +56,18 @@ async fn create(global: &GlobalArgs, args: TokenCreateArgs) -> CommandResult {
         true => Box::pin(find_scope(global, &args)).await?,
         false => (connect(global).await?, TokenOptions::default(), BTreeSet::new()),
     };
+    let progress = Arc::<Progress>::default();
+    let display = has_scope(&args).then(|| ProgressDisplay::start("separating", progress.clone(), global));
     if let Some(name) = args.name {
         options = options.name(name);
     }
-    let token = admin::create_token_with(&client, grant, DAY * args.days, &options).await?;
+    let token = admin::create_token_with(&client, grant, DAY * args.days, &options.progress(progress.clone())).await?;
+    drop(display);
     print_result!("{token}")?;
     if !global.quiet {
+        if let bytes @ 1.. = progress.bytes.load(Relaxed) {
+            note!("stored {} of the scope again, apart from the bytes of other files", output::short_size_text(bytes));
+        }
         note!("{}", next_step(args.role));
         for text in notes {
             note!("{text}");

@@ -6,12 +6,14 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::hinted;
 use crate::meta::{ExtendedOp, FileKind, MetaOp, NodeRecord};
+use crate::progress::Progress;
 use crate::remote_path::RemotePath;
 use crate::security::{
     ClientAccess, JoinToken, NewToken, ScopeDirectory, SecurityOp, Token, TokenDescription, TokenGrant, TokenId,
 };
 use crate::text::controls_terminal;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +30,7 @@ pub struct TokenOptions {
     name: Option<String>,
     writable: Vec<RemotePath>,
     readable: Vec<RemotePath>,
+    progress: Arc<Progress>,
 }
 
 impl TokenOptions {
@@ -50,6 +53,13 @@ impl TokenOptions {
     pub fn read<F>(mut self, directory: impl AsPath<F>) -> Self {
         self.readable.push(RemotePath::new(directory.path_bytes()));
         self
+    }
+
+    /// Counts the files of the scope that are examined, and the bytes that are stored again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn progress(self, progress: Arc<Progress>) -> Self {
+        TokenOptions { progress, ..self }
     }
 
     /// The grant of a token with this scope.
@@ -139,6 +149,8 @@ pub async fn create_token(client: &Client, grant: TokenGrant, lifetime: Duration
 /// As [`create_token`], with a name or a scope. Clients of a token with a scope can use only its directories. If they may
 /// change none of them, the token is read-only.
 ///
+/// It lists all files of the scope, and moves those that share a stripe with other files into new stripes.
+///
 /// ```no_run
 /// use std::time::Duration;
 /// use torchfs_core::admin::{self, TokenOptions};
@@ -156,6 +168,7 @@ pub async fn create_token(client: &Client, grant: TokenGrant, lifetime: Duration
 /// - `NotFound` or `NotDirectory` for a path of the scope.
 /// - `Unsupported` if the cluster does not use TLS, or until all metadata nodes are upgraded.
 /// - `Conflict` for a scope while the cluster accepts connections without TLS, or counts its files after an upgrade.
+/// - Errors of storage, if the stripes of the scope cannot be read or written. The new token is then revoked.
 pub async fn create_token_with(
     client: &Client,
     grant: TokenGrant,
@@ -176,6 +189,7 @@ pub async fn create_token_with(
         }
         let (token, secret) = NewToken::generate(grant, lifetime);
         let (id, begin) = (token.id, Instant::now());
+        let directories = description.scope.iter().map(|directory| directory.ino).collect();
         let create = match description == TokenDescription::default() {
             true => MetaOp::Security(SecurityOp::CreateToken(token)),
             false => ExtendedOp::CreateToken(token, description).into(),
@@ -188,6 +202,12 @@ pub async fn create_token_with(
                 return Err(error);
             }
             sleep(Duration::from_millis(100)).await;
+        }
+        // Writers respect the scope from now on, and nobody has the secret yet.
+        if let Err(error) = Box::pin(client.separate_scope(directories, &options.progress)).await {
+            // Without its secret, a token that stays does no harm.
+            drop(revoke_token(client, id).await);
+            return Err(error.context("give the files of the scope their own stripes"));
         }
         // The addresses that the nodes use among each other, because other machines can reach those.
         let metadata_addrs = client.status().await?.metas.into_iter().map(|node| node.addr).collect();

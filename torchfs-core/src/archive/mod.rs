@@ -2,6 +2,7 @@
 
 pub mod archive_file;
 pub mod format;
+pub mod indexing;
 pub mod tar_fields;
 pub mod tar_members;
 mod tar_records;

@@ -18,6 +18,7 @@
 //! | `recovery` | writes and queues that could not be committed |
 //! | `orders` | announced epochs and records, warming, pins |
 //! | `batch` | reads of many files or ranges at once |
+//! | `separation` | keeps the bytes of other files out of the stripes that a scope gets |
 //! | `lazy` | filling of lazily imported files |
 //! | `vfs`, `takeover`, `stats` | hooks for mounts, also after a restart; statistics |
 
@@ -35,6 +36,7 @@ mod orders;
 mod paths;
 mod publishing;
 mod recovery;
+mod separation;
 mod stats;
 mod takeover;
 mod vfs;
@@ -89,6 +91,8 @@ pub use recovery::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 #[doc(hidden)]
 pub use recovery::queue_mark::MarkMirror;
+#[doc(hidden)]
+pub use separation::SharedCopy;
 #[doc(hidden)]
 pub use takeover::{report_loss_offline, unsaved_since};
 pub use vfs::Vfs;

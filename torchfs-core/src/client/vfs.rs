@@ -127,11 +127,29 @@ impl Vfs<'_> {
                 Box::pin(self.require_stored(&moved)).await?;
             }
         }
+        let is_harmless = match self.client.queue() {
+            Some(queue) if mode != RenameMode::Exchange => Box::pin(queue.keeps_readers(from.0, to.0)).await?,
+            _ => false,
+        };
+        if !is_harmless {
+            let ((parent, name), (new_parent, new_name)) = (from.clone(), to.clone());
+            self.client.separate_for(&[MetaOp::Rename { parent, name, new_parent, new_name, mode }]).await?;
+        }
         let (moved, replaced) = self.client.namespace().rename(from, to, mode).await?;
         if let Some(replaced) = replaced {
             self.name_removed(replaced).await;
         }
         Ok(moved)
+    }
+
+    /// [`MetaSession::link`](crate::meta::MetaSession::link), for a file that may enter a scope.
+    ///
+    /// # Errors
+    /// Errors of the cluster.
+    #[doc(hidden)]
+    pub async fn link(self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
+        self.client.separate_for(&[MetaOp::Link { ino, parent, name: name.clone() }]).await?;
+        self.client.namespace().link(ino, parent, name).await
     }
 
     /// Must be called after the [namespace](Client::namespace) has removed a name of a file. After the last name is

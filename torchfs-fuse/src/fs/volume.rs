@@ -616,7 +616,7 @@ impl Volume {
         if self.client.vfs().has_unstored_files() {
             self.client.vfs().require_stored(&self.client.namespace().attr(ino).await?).await?;
         }
-        let attr = self.client.namespace().link(ino, parent, name.clone()).await?;
+        let attr = self.client.vfs().link(ino, parent, name.clone()).await?;
         Ok(self.send_entry(parent, &name, attr).await)
     }
 

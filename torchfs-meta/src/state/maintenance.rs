@@ -7,7 +7,7 @@ use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
 use super::{
     EntryTimes, ancestry, backup_hold, charges, forwarding, frozen, health, inode, lost_entries, origin, parity_claims,
-    revocations, scope, scope_borders, stripe, tolerance,
+    revocations, scope, scope_borders, stripe, tolerance, unnamed_files,
 };
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
@@ -167,6 +167,12 @@ pub(super) fn answer(tx: &Tx<'_>, query: &MaintenanceQuery) -> TxResult<Maintena
                 }
             }
             MaintenanceAnswer::LazyFiles(lazy)
+        }
+        MaintenanceQuery::WidensAccess(moves) => {
+            MaintenanceAnswer::WidensAccess(scope_borders::widens_access(tx, moves)?)
+        }
+        MaintenanceQuery::UnnamedFiles { owners, from } => {
+            MaintenanceAnswer::UnnamedFiles(unnamed_files::of(tx, owners, from)?)
         }
         MaintenanceQuery::Authors(versions) => {
             health::check_count(versions.len())?;

@@ -106,6 +106,7 @@ mod tree_totals;
 mod tx;
 mod undelete;
 mod unhashed;
+mod unnamed_files;
 #[cfg(test)]
 mod untrusted_test;
 mod version;

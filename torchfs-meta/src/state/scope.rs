@@ -37,11 +37,19 @@ pub(super) fn readable_directories(tx: &Tx<'_>) -> TxResult<Vec<InodeId>> {
 
 /// The directories in the scopes of all tokens that are not revoked.
 pub(super) fn named_directories(tx: &Tx<'_>) -> TxResult<BTreeSet<InodeId>> {
-    let (prefix, mut found) = (keys::token_descriptions(), BTreeSet::new());
+    Ok(all(tx)?.into_iter().flat_map(|scope| scope.roots.into_keys()).collect())
+}
+
+/// The scopes of all tokens that are not revoked.
+pub(super) fn all(tx: &Tx<'_>) -> TxResult<Vec<ScopeCache>> {
+    let (prefix, mut found) = (keys::token_descriptions(), Vec::new());
     for entry in tx.entries(&prefix, &keys::end_of(&prefix), 1024) {
         let (key, bytes) = entry?;
-        if !tx.get::<TokenRecord>(&keys::token(keys::token_id(&key)?))?.is_some_and(|token| token.is_revoked()) {
-            found.extend(decode::<TokenDescription>(&key, &bytes)?.scope.iter().map(|directory| directory.ino));
+        let (token, description) = (keys::token_id(&key)?, decode::<TokenDescription>(&key, &bytes)?);
+        if !description.scope.is_empty()
+            && !tx.get::<TokenRecord>(&keys::token(token))?.is_some_and(|record| record.is_revoked())
+        {
+            found.push(ScopeCache::new(token, description));
         }
     }
     Ok(found)
@@ -130,7 +138,11 @@ pub(super) fn shows_snapshot(tx: &Tx<'_>, source: InodeId, parent: InodeId) -> T
 }
 
 pub(super) fn permits(tx: &Tx<'_>, ino: InodeId, needed: Right) -> TxResult<bool> {
-    let Some(scope) = &tx.scope else { return Ok(true) };
+    tx.scope.as_ref().map_or(Ok(true), |scope| permits_in(tx, scope, ino, needed))
+}
+
+/// [`permits`] for any scope.
+pub(super) fn permits_in(tx: &Tx<'_>, scope: &ScopeCache, ino: InodeId, needed: Right) -> TxResult<bool> {
     match inode::find(tx, ino)? {
         Some(inode) if inode.is_directory() => {
             Ok(inherited(tx, scope, ino)? >= needed
@@ -153,7 +165,7 @@ fn permits_file(
         return match (version::owner(tx, ino, until)?, &inode.body) {
             (Some(owner), _) if owner.name.is_some() => is_permitted(owner.ino),
             // The earlier content of a file, which has a lower number.
-            (Some(owner), _) => permits(tx, owner.ino, needed),
+            (Some(owner), _) => permits_in(tx, scope, owner.ino, needed),
             (None, InodeBody::File { directory: Some(directory), .. }) => is_permitted(*directory),
             (None, _) => Ok(false),
         };

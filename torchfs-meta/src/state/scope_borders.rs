@@ -1,9 +1,10 @@
 //! Which files have the same readers, and may therefore share a stripe.
 
 use super::record::InodeBody;
-use super::scope_cache::Right;
+use super::scope_cache::{Right, ScopeCache};
 use super::tx::{Tx, TxResult};
 use super::{charges, frozen, health, inode, scope};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::InodeId;
 
@@ -21,6 +22,42 @@ pub(super) fn of(tx: &Tx<'_>, inodes: &[InodeId]) -> TxResult<Vec<InodeId>> {
         None => Ok(ino),
     };
     inodes.iter().map(border).collect()
+}
+
+/// See [`MaintenanceQuery::WidensAccess`](torchfs_protocol::meta::maintenance::MaintenanceQuery::WidensAccess).
+pub(super) fn widens_access(tx: &Tx<'_>, moves: &[(InodeId, InodeId)]) -> TxResult<Vec<bool>> {
+    let borders = of(tx, &moves.iter().flat_map(|&(source, target)| [source, target]).collect::<Vec<_>>())?;
+    let (borders, _) = borders.as_chunks::<2>();
+    if borders.iter().all(|[source, target]| source == target) {
+        return Ok(vec![false; moves.len()]);
+    }
+
+    let scopes = scope::all(tx)?;
+    let mut readers = BTreeMap::new();
+    let mut are_wider = Vec::with_capacity(moves.len());
+    for &[source, target] in borders {
+        let readers = match readers.entry(target) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => unknown.insert(readers_of(tx, &scopes, target)?),
+        };
+        let mut is_wider = false;
+        for scope in readers.iter() {
+            is_wider = is_wider || !scope::permits_in(tx, scope, source, Right::Read)?;
+        }
+        are_wider.push(is_wider);
+    }
+    Ok(are_wider)
+}
+
+/// None if the sender may not read the inode itself.
+fn readers_of<'a>(tx: &Tx<'_>, scopes: &'a [ScopeCache], ino: InodeId) -> TxResult<Vec<&'a ScopeCache>> {
+    let mut readers = Vec::new();
+    if scope::permits(tx, ino, Right::Read)? {
+        for scope in scopes {
+            readers.extend(scope::permits_in(tx, scope, ino, Right::Read)?.then_some(scope));
+        }
+    }
+    Ok(readers)
 }
 
 /// The inode if it is a directory, or else the directory of its only name.

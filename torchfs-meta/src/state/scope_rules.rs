@@ -244,7 +244,9 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::FileProfiles(_)
             | MaintenanceQuery::StripeFates(_)
             | MaintenanceQuery::LazyFiles(_)
-            | MaintenanceQuery::ScopeBorders(_) => Ok(()),
+            | MaintenanceQuery::ScopeBorders(_)
+            | MaintenanceQuery::WidensAccess(_)
+            | MaintenanceQuery::UnnamedFiles { .. } => Ok(()),
             // Like the id of an origin, it only confirms a URL that the sender knows.
             MaintenanceQuery::MayBeAtOrigin(_) => Ok(()),
             // Their answers leave out other tokens.

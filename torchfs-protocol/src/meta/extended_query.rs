@@ -177,6 +177,8 @@ impl ExtendedQuery {
             ) => Some(FORMAT_LEVEL_0_7),
             ExtendedQuery::Maintenance(
                 MaintenanceQuery::ScopeBorders(_)
+                | MaintenanceQuery::WidensAccess(_)
+                | MaintenanceQuery::UnnamedFiles { .. }
                 | MaintenanceQuery::Revocations { .. }
                 | MaintenanceQuery::MayBeAtOrigin(_)
                 | MaintenanceQuery::LazyFiles(_),

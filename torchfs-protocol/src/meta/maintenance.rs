@@ -173,6 +173,14 @@ pub enum MaintenanceQuery {
     MayBeAtOrigin(String),
     /// Those of these files that have bytes only at an origin, and that the sender may read.
     LazyFiles(Vec<InodeId>),
+    /// For each source and target, whether some token with a scope may read the target and not the source.
+    WidensAccess(Vec<(InodeId, InodeId)>),
+    /// The earlier versions of these files, and the files without a name that were below these directories.
+    UnnamedFiles {
+        owners: Vec<InodeId>,
+        /// Empty, or the [`UnnamedFiles::next`] of the last answer.
+        from: Vec<u8>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,6 +208,16 @@ pub enum MaintenanceAnswer {
     Revocations(Vec<TokenId>),
     MayBeAtOrigin(bool),
     LazyFiles(Vec<InodeId>),
+    WidensAccess(Vec<bool>),
+    UnnamedFiles(UnnamedFiles),
+}
+
+/// One page of [`MaintenanceQuery::UnnamedFiles`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnnamedFiles {
+    pub files: Vec<InodeId>,
+    /// Where the next page begins, if there is one.
+    pub next: Option<Vec<u8>>,
 }
 
 /// What a directory remembers of its deleted entries that are no earlier versions. The times are wall times.

@@ -150,6 +150,35 @@ impl MetaSession {
         Ok(lazy)
     }
 
+    /// [`MaintenanceQuery::WidensAccess`]. Below format level 14, no move does.
+    pub async fn widens_access(&self, moves: &[(InodeId, InodeId)]) -> Result<Vec<bool>> {
+        let mut are_wider = Vec::with_capacity(moves.len());
+        for page in moves.chunks(STRIPE_CONDITIONS_MAX / 2) {
+            are_wider.extend(match self.inquire(MaintenanceQuery::WidensAccess(page.to_vec())).await {
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![false; moves.len()]),
+                answer => expect_variant!(answer?, MaintenanceAnswer::WidensAccess(found) => found)?,
+            });
+        }
+        Ok(are_wider)
+    }
+
+    /// All pages of [`MaintenanceQuery::UnnamedFiles`]. Below format level 14, it finds none.
+    pub async fn unnamed_files(&self, owners: &[InodeId]) -> Result<Vec<InodeId>> {
+        let mut files = Vec::new();
+        for some in owners.chunks(STRIPE_CONDITIONS_MAX) {
+            let mut next = Some(Vec::new());
+            while let Some(from) = next {
+                let page = match self.inquire(MaintenanceQuery::UnnamedFiles { owners: some.to_vec(), from }).await {
+                    Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(Vec::new()),
+                    answer => expect_variant!(answer?, MaintenanceAnswer::UnnamedFiles(page) => page)?,
+                };
+                files.extend(page.files);
+                next = page.next;
+            }
+        }
+        Ok(files)
+    }
+
     pub async fn exchange_revocations(&self, node: NodeUuid, stored: Vec<TokenId>) -> Result<Vec<TokenId>> {
         let answer = self.inquire(MaintenanceQuery::Revocations { node, stored }).await?;
         expect_variant!(answer, MaintenanceAnswer::Revocations(revoked) => revoked)

@@ -250,8 +250,13 @@ impl MetaStore for Subdirectory {
                     self.to_inner(ino);
                 }
                 // Borders are only compared with each other, so the answer keeps its numbers.
-                if let MaintenanceQuery::ScopeBorders(inodes) = &mut query {
+                if let MaintenanceQuery::ScopeBorders(inodes) | MaintenanceQuery::UnnamedFiles { owners: inodes, .. } =
+                    &mut query
+                {
                     inodes.iter_mut().for_each(|ino| self.to_inner(ino));
+                }
+                if let MaintenanceQuery::WidensAccess(moves) = &mut query {
+                    moves.iter_mut().flat_map(|(source, target)| [source, target]).for_each(|ino| self.to_inner(ino));
                 }
                 self.inner.query_extended(ExtendedQuery::Maintenance(query)).await
             }

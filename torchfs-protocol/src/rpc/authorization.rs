@@ -227,6 +227,8 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             | MaintenanceQuery::LostEntries(_)
             | MaintenanceQuery::StagedBelow(_)
             | MaintenanceQuery::ScopeBorders(_)
+            | MaintenanceQuery::WidensAccess(_)
+            | MaintenanceQuery::UnnamedFiles { .. }
             | MaintenanceQuery::MayBeAtOrigin(_)
             | MaintenanceQuery::LazyFiles(_)
             | MaintenanceQuery::FileProfiles(_) => Permission::ReadFiles,

@@ -4,7 +4,7 @@
 //! also in a later run. So files, their copies and their snapshots go on sharing their bytes.
 
 use super::recode_batch::{OutdatedStripe, RecodeBatch, StripePart};
-use super::{FILES_AT_ONCE, move_extents, stored_bytes};
+use super::{FILES_AT_ONCE, stored_bytes};
 use crate::tasks::{commits_until, stripes_in_flight};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -116,7 +116,7 @@ impl<'a> Recoder<'a> {
             for some in extents.chunks(EXTENTS_MAX) {
                 let extents = some.iter().map(|extent| Extent { stripe: copy.id, ..*extent }).collect();
                 let moved = async move {
-                    Ok((!Box::pin(move_extents(self.client, file, extents, copy)).await?).then_some(file))
+                    Ok((!Box::pin(self.client.move_extents(file, extents, copy)).await?).then_some(file))
                 };
                 moves.push(moved.boxed());
             }

@@ -21,7 +21,7 @@ pub(super) struct TreeCodes {
     weaker: Vec<(InodeSlot, Name)>,
     /// The [`DirectoryCode::existing`] of the last file.
     last_existing: Option<InodeId>,
-    /// Whether the cluster has scopes. The first file with several names asks.
+    /// Whether the cluster has scopes. The first copy within the cluster asks.
     has_scopes: Option<bool>,
 }
 
@@ -49,7 +49,7 @@ impl TreeUpload<'_> {
             _ => &[],
         };
         let DirectoryCode { profile, existing, .. } = self.code_in(entry.parent).await?;
-        if entry.linked.is_some() && self.codes.has_scopes.is_none() {
+        if matches!(entry.what, EntryContent::Shared(_)) && self.codes.has_scopes.is_none() {
             self.codes.has_scopes = Some(match Box::pin(self.client.meta().scope_directories()).await {
                 Err(error) if error.kind() == ErrorKind::Unsupported => false,
                 scopes => !scopes?.is_empty(),
@@ -68,9 +68,9 @@ impl TreeUpload<'_> {
         Ok(())
     }
 
-    /// Whether the other names of a file may be in other scopes.
-    pub(super) fn needs_own_stripe(&self, entry: &SourceEntry) -> bool {
-        entry.linked.is_some() && self.codes.has_scopes == Some(true)
+    /// A directory with the readers of the last file. `None` if the cluster has no scopes.
+    pub(super) fn directory_for_scopes(&self) -> Option<InodeId> {
+        self.codes.last_existing.filter(|_| self.codes.has_scopes == Some(true))
     }
 
     /// Whether the next file may have other readers than the last one.

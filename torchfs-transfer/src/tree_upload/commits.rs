@@ -19,9 +19,13 @@ impl TreeUpload<'_> {
     /// Sends the batches that are ready. Returns whether any is in flight.
     pub(super) fn start_commits(&mut self) -> bool {
         while let Some(batch) = self.ops.take(self.commits.len()) {
-            let ops = batch.iter().map(|op| self.ops.to_meta(op)).collect();
-            let namespace = self.client.namespace().clone();
-            self.commits.spawn(async move { (batch, namespace.publish_batch(ops).await) });
+            let ops: Vec<MetaOp> = batch.iter().map(|op| self.ops.to_meta(op)).collect();
+            let client = self.client.clone();
+            let commit = async move {
+                client.separate_for(&ops).await?;
+                client.namespace().publish_batch(ops).await
+            };
+            self.commits.spawn(async move { (batch, commit.await) });
         }
         !self.commits.is_empty()
     }

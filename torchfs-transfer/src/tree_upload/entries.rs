@@ -102,18 +102,19 @@ impl TreeUpload<'_> {
         self.options.progress.bytes_total.fetch_add(size, Relaxed);
         let content = stored.map(|stored| stored.into_file(size, entry.inode.mtime));
         let is_located = content.is_some();
-        let source = CopySource { ino, refusals: 0, is_linked: entry.linked.is_some() };
+        let directory = self.directory_for_scopes();
+        let source = CopySource { ino, refusals: 0, is_linked: entry.linked.is_some(), directory };
         let entry = SourceEntry { needs_new_inode: entry.needs_new_inode || source.is_linked, ..entry };
         let op = PendingOp { source: Some(source), ..self.creation(entry, content) };
-        if is_located {
+        if is_located && directory.is_none() {
             self.submit(op);
         } else {
-            self.unlocated_bytes += size;
+            self.unlocated_bytes += if is_located { 0 } else { size };
             self.locate(ino, op);
         }
     }
 
-    /// Lets a copy wait for the present extents of its source.
+    /// Lets a copy wait for the present extents of its source, and for their separation.
     pub(super) fn locate(&mut self, source: InodeId, op: PendingOp) {
         self.unlocated.push((source, op));
         if self.unlocated.len() >= LOCATED_FILES_MAX || self.unlocated_bytes >= LOCATED_BYTES_MAX {

@@ -19,10 +19,7 @@ impl TreeUpload<'_> {
         let bytes = item.content.data_bytes();
         if bytes == 0 {
             self.create_file(item, WrittenContent::default());
-        } else if bytes <= PACK_BYTES_MAX
-            && item.content.data.len() <= PACKED_PIECES_MAX
-            && !self.needs_own_stripe(&item.entry)
-        {
+        } else if bytes <= PACK_BYTES_MAX && item.content.data.len() <= PACKED_PIECES_MAX {
             self.pack(item, bytes as u32);
         } else {
             self.large_seen += 1;
@@ -125,8 +122,8 @@ impl TreeUpload<'_> {
             }
             UploadResult::Stream(entry, Err(error)) => self.skip(*entry, error),
             UploadResult::Located(copies) => {
-                for (mut op, version) in copies {
-                    match version.and_then(|version| op.share(&version)) {
+                for (op, located) in copies {
+                    match located {
                         Ok(()) => self.submit(op),
                         Err(error) => self.give_up(op.path, op.slot, error),
                     }

@@ -10,7 +10,6 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_packed, write_part, write_parts};
-use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::stripe::PackedStripe;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, Result};
@@ -34,7 +33,7 @@ pub(super) enum UploadResult {
     Part { file: u64, stored: Result<WrittenContent> },
     Again(Result<FileItem, SkippedFile>),
     Stream(Box<SourceEntry>, Result<WrittenContent>),
-    Located(Vec<(PendingOp, Result<FileContent>)>),
+    Located(Vec<(PendingOp, Result<()>)>),
 }
 
 /// A small file with its bytes.
@@ -83,19 +82,29 @@ pub(super) async fn work(
             };
             Ok(UploadResult::Stream(entry, content))
         }
-        UploadTask::Locate(copies) => {
-            let (sources, ops): (Vec<InodeId>, Vec<PendingOp>) = copies.into_iter().unzip();
-            let versions = client.stored_versions(&sources).await;
-            let mut located = Vec::with_capacity(ops.len());
-            for (op, version) in ops.into_iter().zip(versions) {
-                match version {
-                    Err(error) if is_of_the_cluster(error.kind()) => return Err(error.context(op.path.display())),
-                    version => located.push((op, version)),
-                }
-            }
-            Ok(UploadResult::Located(located))
-        }
+        UploadTask::Locate(copies) => Ok(UploadResult::Located(locate(&client, copies).await?)),
     }
+}
+
+/// Gives copies the present extents of their sources, or new ones where they enter a scope.
+async fn locate(client: &Client, copies: Vec<(InodeId, PendingOp)>) -> Result<Vec<(PendingOp, Result<()>)>> {
+    let sources: Vec<InodeId> = copies.iter().filter(|(_, op)| !op.is_located()).map(|(source, _)| *source).collect();
+    let mut versions = client.stored_versions(&sources).await.into_iter();
+    let mut located = Vec::with_capacity(copies.len());
+    for (_, mut op) in copies {
+        let version = if op.is_located() { None } else { versions.next() };
+        let result = match version {
+            Some(Err(error)) if is_of_the_cluster(error.kind()) => return Err(error.context(op.path.display())),
+            Some(version) => version.and_then(|version| op.share(&version)),
+            None => Ok(()),
+        };
+        located.push((op, result));
+    }
+
+    let shared = located.iter_mut().filter(|(_, result)| result.is_ok()).filter_map(|(op, _)| op.shared_copy());
+    let shared: Vec<_> = shared.collect();
+    client.separate_copies(shared).await?;
+    Ok(located)
 }
 
 /// Opens a file that is read until its end.

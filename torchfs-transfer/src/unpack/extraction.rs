@@ -17,13 +17,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::client::SharedCopy;
 use torchfs_core::client::bulk::{
     EntryCreation, ExistingPermissions, NameOccupant, ROOM_CHECK_BYTES_MIN, RoomNeed, WrittenContent, check_room,
     create_entries, replace_entries, replaced_bytes,
 };
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewKind};
+use torchfs_core::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewKind};
 use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 
@@ -172,6 +173,7 @@ impl<'a> Extraction<'a> {
                 self.count_created(&member, written_bytes, occupant(&place))?;
             }
         }
+        self.separate(&mut entries, &created).await?;
         let results = create_all(self.client, entries).await?;
         let mut ended = Ok(());
         for ((member, written_bytes), result) in created.into_iter().zip(results) {
@@ -182,6 +184,26 @@ impl<'a> Extraction<'a> {
             }
         }
         self.recode(files).await.and(ended)
+    }
+
+    /// Keeps the other bytes of an archive, and the neighbours of a linked file, out of the scopes that members enter.
+    async fn separate(&self, entries: &mut [EntryCreation], members: &[(Member, u64)]) -> Result<()> {
+        let mut links = Vec::new();
+        let mut copies = Vec::new();
+        for (entry, (member, _)) in entries.iter_mut().zip(members) {
+            match (&mut entry.op, member.shared_with) {
+                (
+                    MetaOp::Create { parent, content: Some(ContentChange { extents, stripes, .. }), .. },
+                    Some(archive),
+                ) => {
+                    copies.push(SharedCopy { sources: vec![archive], directory: *parent, extents, stripes });
+                }
+                (op, _) if member.link_to.is_some() => links.push(op.clone()),
+                _ => {}
+            }
+        }
+        self.client.separate_copies(copies).await?;
+        self.client.separate_for(&links).await
     }
 
     /// A member of a stored archive is read only if an earlier archive has its name. If their bytes are equal, it gets the

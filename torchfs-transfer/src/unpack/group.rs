@@ -142,7 +142,8 @@ impl MemberSender {
         let mode = if matches!(kind, NewKind::Symlink(_)) { 0o777 } else { mode & mask };
         let (uid, gid) = header.owner.filter(|_| is_root).unwrap_or(self.owner);
         let (path, inode) = (self.in_directory(path), NewInode { kind, mode, uid, gid, mtime: header.mtime });
-        Ok(Member { path, inode, link_to, size, content: MemberContent::Stored(WrittenContent::default()) })
+        let content = MemberContent::Stored(WrittenContent::default());
+        Ok(Member { path, inode, link_to, size, content, shared_with: None })
     }
 
     fn check_wanted(&self, path: &[u8], kind: &MemberKind) -> Result<(), Omission> {

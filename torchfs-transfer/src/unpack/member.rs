@@ -2,6 +2,7 @@
 //! consists of valid names, so it cannot lead out of a directory.
 
 use tokio::sync::mpsc;
+use torchfs_core::InodeId;
 pub use torchfs_core::archive::tar_members::{MemberHeader, MemberKind};
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
 use torchfs_core::meta::{Name, NewInode, NewKind};
@@ -19,6 +20,8 @@ pub struct Member {
     pub link_to: Option<Vec<u8>>,
     pub size: u64,
     pub content: MemberContent,
+    /// The archive whose stripes it shares.
+    pub shared_with: Option<InodeId>,
 }
 
 /// The bytes of a regular file.

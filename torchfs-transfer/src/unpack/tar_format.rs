@@ -48,7 +48,7 @@ impl TarInput<'_> {
         }
         // The pieces of a sparse member follow each other in the archive.
         stored.stripes.dedup_by_key(|stripe| stripe.id);
-        sender.add(Member { content: MemberContent::Stored(stored), ..member });
+        sender.add(Member { content: MemberContent::Stored(stored), shared_with: Some(archive.attr().ino), ..member });
         Ok(())
     }
 }

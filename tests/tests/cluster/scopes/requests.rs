@@ -335,6 +335,7 @@ fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request
                 node: torchfs_core::NodeUuid(1), stored: Vec::new(),
             })),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(Vec::new()))),
+            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::WidensAccess(vec![(file, directory)]))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::LazyFiles(Vec::new()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::MayBeAtOrigin("bucket".to_owned()))),
             (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),

@@ -311,6 +311,7 @@ impl File {
         write.extend(reuse.extract_if(.., |piece| {
             matches!(&piece.source, PieceSource::Sent { stripe, .. } if stripe.shape.profile.parity < profile.parity)
         }));
+        write.extend(Box::pin(self.take_exposing(&mut reuse)).await?);
         write.sort_by_key(|piece| piece.range.start);
         for piece in &reuse {
             if let PieceSource::Sent { stripe, at, .. } = &piece.source {

@@ -10,11 +10,13 @@ use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::{Client, File};
 use crate::content::Location;
 use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{InodeId, StripeId};
 use crate::layout::Stripe;
 use crate::settings::GARBAGE_GRACE;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,9 +66,28 @@ impl File {
             // If the copy were committed first, deleting it would delete the stripes of this file as well. So this file
             // must treat them as borrowed too.
             self.open.state().record_borrowed(&pieces);
-            target.open.state().insert_shared(pieces, offset, target_offset);
+            let mut lenders = BTreeSet::from([self.ino()]);
+            for stripe in pieces.iter().filter_map(partly_used_stripe) {
+                lenders.extend(self.open.state().lenders.get(&stripe).into_iter().flatten());
+            }
+            target.open.state().insert_shared(pieces, &lenders, offset, target_offset);
         }
         Ok(len)
+    }
+
+    /// Takes the copied pieces out of a commit whose stripes may have bytes that a reader of this file must not get.
+    pub(super) async fn take_exposing(&self, pieces: &mut Vec<FilePiece>) -> Result<Vec<FilePiece>> {
+        let mut stripes = Vec::new();
+        let mut moves = Vec::new();
+        for stripe in pieces.iter().filter_map(partly_used_stripe).collect::<BTreeSet<_>>() {
+            for &lender in self.open.state().lenders.get(&stripe).into_iter().flatten() {
+                stripes.push(stripe);
+                moves.push((lender, self.ino()));
+            }
+        }
+        let are_wider = self.client.widens_access(&moves).await?;
+        let exposed: BTreeSet<_> = stripes.into_iter().zip(are_wider).filter_map(|(id, is)| is.then_some(id)).collect();
+        Ok(pieces.extract_if(.., |piece| partly_used_stripe(piece).is_some_and(|id| exposed.contains(&id))).collect())
     }
 
     /// Describes what a copy has put into a range of this file, without a request to storage. `None` if that has more
@@ -114,7 +135,9 @@ impl File {
                         continue;
                     }
                 };
-                self.open.state().insert_shared(vec![FilePiece { range, source }], 0, 0);
+                // The record lacks the source. No file has fewer readers than the root.
+                let lenders = BTreeSet::from([InodeId::ROOT]);
+                self.open.state().insert_shared(vec![FilePiece { range, source }], &lenders, 0, 0);
             }
             Ok(())
         })
@@ -139,7 +162,9 @@ impl SharedFile {
                     profile.stripe_bytes_max(),
                 );
                 if pieces.is_empty() {
-                    state.borrowed.retain(|_, since| !due(*since));
+                    let OpenFileState { borrowed, lenders, .. } = &mut *state;
+                    borrowed.retain(|_, since| !due(*since));
+                    lenders.retain(|stripe, _| borrowed.contains_key(stripe));
                     return Ok(());
                 }
                 pieces
@@ -149,6 +174,13 @@ impl SharedFile {
             let stripe = store(&owner, profile, &pieces).await?;
             self.state().overlay.relocate(&pieces, &Arc::new(stripe), Some(&owner));
         }
+    }
+}
+
+fn partly_used_stripe(piece: &FilePiece) -> Option<StripeId> {
+    match &piece.source {
+        PieceSource::Sent { stripe, .. } if piece.len() < stripe.shape.data_bytes.into() => Some(stripe.id),
+        _ => None,
     }
 }
 

@@ -14,7 +14,7 @@ use crate::namespace::{LockTable, shown};
 use parking_lot::{Mutex, MutexGuard};
 use rangemap::RangeSet;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -143,6 +143,8 @@ pub(in crate::client) struct OpenFileState {
     pub is_over_quota: bool,
     /// Stripes that this file shares with others after copies of ranges, and the time of the first copy.
     pub borrowed: BTreeMap<StripeId, Instant>,
+    /// The files from which it has copied these stripes.
+    pub lenders: BTreeMap<StripeId, BTreeSet<InodeId>>,
     /// Offset of the latest write.
     pub last_written: u64,
     pub sequential: SequentialWrites,
@@ -313,6 +315,7 @@ impl OpenFileState {
             credit: None,
             is_over_quota: false,
             borrowed: BTreeMap::new(),
+            lenders: BTreeMap::new(),
             last_written: 0,
             sequential: SequentialWrites::default(),
             last_upload: 0,
@@ -485,9 +488,12 @@ impl OpenFileState {
     }
 
     /// Inserts pieces of another file: its offset `from` corresponds to `to` in this file.
-    pub fn insert_shared(&mut self, pieces: Vec<FilePiece>, from: u64, to: u64) {
+    pub fn insert_shared(&mut self, pieces: Vec<FilePiece>, lenders: &BTreeSet<InodeId>, from: u64, to: u64) {
         self.record_borrowed(&pieces);
         for FilePiece { range, source } in pieces {
+            if let PieceSource::Sent { stripe, .. } = &source {
+                self.lenders.entry(stripe.id).or_default().extend(lenders);
+            }
             let range = range.start - from + to..range.end - from + to;
             self.change.size_min = self.change.size_min.max(range.end);
             self.overlay.insert(FilePiece { range, source });

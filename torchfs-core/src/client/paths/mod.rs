@@ -277,7 +277,7 @@ impl Client {
         let ino = self.lstat(existing).await?.ino;
         let link = async {
             let (parent, name) = self.entry(path).await?;
-            self.namespace().link(ino, parent, name).await
+            self.vfs().link(ino, parent, name).await
         };
         link.await.context(|| shown(path))
     }

@@ -359,6 +359,7 @@ impl Client {
             let (parent, name) = self.entry(path).await?;
             let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
             let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
+            self.separate_for(std::slice::from_ref(&op)).await?;
             self.namespace().apply(op).await.map_err(|error| match error.kind() {
                 ErrorKind::Exists => {
                     Error::new(ErrorKind::Exists, "would be lost: its directory keeps no replaced files")

@@ -369,6 +369,7 @@ impl StagedDirectory {
     /// Without transactions, a plan has one operation.
     async fn send(&self, ReplacementPlan { mut ops, expected, displaced, .. }: ReplacementPlan) -> Result<Option<u64>> {
         let namespace = self.client.namespace();
+        self.client.separate_for(&ops).await?;
         if namespace.can_publish().await? {
             ops.insert(0, PublishOp::Transaction { without_settings: None, expected }.into());
         }

@@ -137,6 +137,7 @@ impl ChangeQueue {
             depth: setting.depth as usize,
             profile: setting.profile.0,
             has_own_profile: setting.profile.1,
+            delegated: directory,
         };
         state.grant.iter_mut().for_each(|grant| _ = grant.directories.insert(directory, held));
         Ok(true)

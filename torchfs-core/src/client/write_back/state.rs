@@ -136,6 +136,8 @@ pub(super) struct HeldDirectory {
     pub depth: usize,
     pub profile: Profile,
     pub has_own_profile: bool,
+    /// The nearest directory at or above it that was not made under this grant. It has the same readers.
+    pub delegated: InodeId,
 }
 
 /// The client's side of a delegation.
@@ -150,6 +152,8 @@ pub(super) struct Grant {
     pub parts: usize,
     /// Inodes with a reserved number that may have a name outside of the delegation.
     pub exposed: FxHashSet<InodeId>,
+    /// Pairs of delegated directories. The second has no reader that the first lacks.
+    pub harmless_moves: FxHashSet<(InodeId, InodeId)>,
     /// The directory of each inode with a reserved number, except for directories.
     parents: FxHashMap<InodeId, InodeId>,
     /// It takes no more changes, and is returned when the queue is empty.
@@ -168,6 +172,7 @@ impl Grant {
             unused: 0..0,
             parts: 0,
             exposed,
+            harmless_moves: FxHashSet::default(),
             parents,
             is_ending: false,
             began: now,

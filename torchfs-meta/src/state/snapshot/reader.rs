@@ -7,11 +7,11 @@ use super::copy::{frozen_inode, read_latest_copies};
 use super::hold;
 use super::source::{BYTES_PER_WORK, ENTRY_WORK, STEP_WORK, SnapshotSourceEntry, SnapshotSourceWalk, SourceInode};
 use crate::kv::KvRead;
-use crate::state::extent::CHUNK_EXTENTS;
+use crate::state::extent::{self, CHUNK_EXTENTS};
 use crate::state::record::InodeRecord;
 use crate::state::spool::Spool;
 use crate::state::tx::{Tx, TxResult, decode, encode};
-use crate::state::{frozen, inode, xattr};
+use crate::state::{frozen, inode, scope, xattr};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use torchfs_protocol::meta::FrozenPart;
@@ -35,14 +35,17 @@ pub(super) struct SourceReader {
     copied: BTreeSet<InodeId>,
     /// The copies that other builds may still add to. No snapshot may share them.
     unfinished: BTreeSet<InodeId>,
+    /// Whether some token has a scope.
+    has_scopes: bool,
 }
 
 impl SourceReader {
     /// The temporary file is in `directory`.
     pub(super) fn new(view: Box<dyn KvRead>, number: u64, source: InodeId, directory: &Path) -> Result<Self> {
+        let has_scopes = !scope::all(&Tx::new(&*view))?.is_empty();
         let (walk, spool) = (Some(SnapshotSourceWalk::new(view, source)?), Spool::create(directory)?);
         let (entries, parts, copied, unfinished) = Default::default();
-        Ok(SourceReader { walk, spool, number, entries, parts, copied, unfinished })
+        Ok(SourceReader { walk, spool, number, entries, parts, copied, unfinished, has_scopes })
     }
 
     /// The parts of the next step, or none at the end. `state` must have all earlier steps, and no step of
@@ -123,7 +126,9 @@ impl SourceReader {
             return Ok(true);
         }
         let latest = frozen::latest_copy(now, source)?.filter(|copy| !self.unfinished.contains(copy));
-        latest.map_or(Ok(false), |copy| is_equal_copy(now, copy, source, inode))
+        let Some(copy) = latest else { return Ok(false) };
+        // The file may have moved out of a stripe that the readers of this snapshot must not get.
+        Ok(is_equal_copy(now, copy, source, inode)? && (!self.has_scopes || extent::all(now, copy)? == inode.extents))
     }
 }
 

@@ -128,6 +128,7 @@ impl Client {
 
     /// Stores what the uploads have buffered.
     async fn store_group(&self, mut group: Vec<Result<StoredUpload>>) -> Vec<Result<StoredUpload>> {
+        Box::pin(self.separate_group(&mut group)).await;
         let (mut small, mut large, mut contents) = (Vec::new(), Vec::new(), Vec::new());
         for (upload, parent, _) in group.iter_mut().flatten() {
             if upload.is_small() && upload.buffered_bytes > 0 {
@@ -161,6 +162,23 @@ impl Client {
             Err(error) => small.into_iter().for_each(|upload| upload.failure = Some(error.clone())),
         }
         group.into_iter().map(|stored| stored.and_then(|stored| stored.0.check().map(|()| stored))).collect()
+    }
+
+    /// Copies remember a failure, and the owner of the stripes that they now share.
+    async fn separate_group(&self, group: &mut [Result<StoredUpload>]) {
+        let mut copies = Vec::new();
+        for (upload, parent, _) in group.iter_mut().flatten() {
+            copies.extend(upload.copy_into(*parent));
+        }
+        if copies.is_empty() {
+            return;
+        }
+        let writer = self.for_upload();
+        let separated = writer.separate_copies(copies).await;
+        for (upload, ..) in group.iter_mut().flatten().filter(|(upload, ..)| !upload.sources.is_empty()) {
+            upload.shared_stripe = Some(writer.stripes().clone());
+            upload.failure = upload.failure.take().or(separated.clone().err());
+        }
     }
 
     /// Creates the files in batches. Those whose names are taken need a request each.
@@ -274,6 +292,12 @@ impl Upload {
                 self.shared_stripe = Some(place.owner.clone());
                 self.sender.written = place.written(content.data.len());
                 (self.buffered, self.buffered_bytes) = (Vec::new(), 0);
+            }
+            if !self.sources.is_empty() {
+                let client = self.client.clone();
+                let parent = client.stat(split_path(path)?.0).await.context(|| shown(path))?;
+                let copies = Vec::from_iter(self.copy_into(parent.ino));
+                client.separate_copies(copies).await.context(|| shown(path))?;
             }
             self.flush().await?;
             let committed = self.change_existing().await;

@@ -5,12 +5,12 @@
 
 use super::{Upload, UploadOptions, is_directory};
 use crate::AsPath;
-use crate::client::Client;
 use crate::client::lazy::FillPace;
 use crate::client::writing::bulk::WrittenContent;
+use crate::client::{Client, SharedCopy};
 use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
-use crate::ids::StripeId;
+use crate::ids::{InodeId, StripeId};
 use crate::layout::Extent;
 use crate::meta::publish::is_content_attribute;
 use crate::meta::{Attr, FileKind};
@@ -166,6 +166,13 @@ impl Upload {
         self.sources = sources;
         self.guard.note_write();
         Ok(())
+    }
+
+    /// `None` unless it is a copy.
+    pub(super) fn copy_into(&mut self, directory: InodeId) -> Option<SharedCopy<'_>> {
+        let sources: Vec<InodeId> = self.sources.iter().map(|source| source.file.attr().ino).collect();
+        let WrittenContent { extents, stripes } = &mut self.sender.written;
+        (!sources.is_empty()).then_some(SharedCopy { sources, directory, extents, stripes })
     }
 
     /// Commits a copy that metadata has refused, because a source has released stripes.
