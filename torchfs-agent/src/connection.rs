@@ -1,7 +1,6 @@
 //! [`AgentConnection`]: the program's end of a connection, for the commands that inspect and control an agent.
 
 use crate::request::PROTOCOL;
-use crate::stopping::UPLOADS_DEADLINE;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -17,6 +16,9 @@ use torchfs_core::{Error, ErrorKind, Result};
 
 /// An agent answers these requests from memory; after this time it counts as hanging.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
+
+/// A stopping agent gives up its open uploads after this time.
+pub(crate) const UPLOADS_DEADLINE: Duration = Duration::from_secs(600);
 
 /// What an agent says about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

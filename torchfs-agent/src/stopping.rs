@@ -1,5 +1,6 @@
 //! An agent that is told to end serves on while uploads are open. A job that ends with it often saves a last checkpoint.
 
+use crate::connection::UPLOADS_DEADLINE;
 use crate::state::AgentState;
 use serde_json::json;
 use std::sync::atomic::Ordering::Relaxed;
@@ -8,9 +9,6 @@ use tokio::time::{Instant, sleep};
 
 /// Open uploads are given up when nothing was written for this time.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(30);
-
-/// Open uploads are given up after this time.
-pub const UPLOADS_DEADLINE: Duration = Duration::from_secs(600);
 
 /// Time between two looks at the uploads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -8,6 +8,7 @@ pub mod etag;
 pub mod export_guard;
 pub mod failed_urls;
 pub mod fetch;
+pub mod file_bytes;
 pub mod key_tree;
 pub mod keys;
 mod new_keys;

@@ -7,7 +7,7 @@ use super::record_files::RecordFile;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
 use super::splits::{extension, words};
-use super::trees::{ALL_FILES, INDEXED_FILES_MIN, ROWS_AT_A_TIME};
+use super::trees::{ALL_FILES, INDEXED_FILES_MIN, ROWS_AT_A_TIME, is_hidden};
 use crate::client::{BatchEntry, Client, FrozenDirectory};
 use crate::error::Result;
 use crate::remote_path::RemotePath;
@@ -141,11 +141,6 @@ async fn has_json_lines(client: &Client, path: &RemotePath, size: u64) -> bool {
     let text = String::from_utf8_lossy(&content);
     let lines = text.trim_start_matches('\u{feff}').trim().split_once('\n');
     lines.is_some_and(|(first, _)| serde_json::from_str::<serde::de::IgnoredAny>(first).is_ok())
-}
-
-/// Jupyter keeps copies in `.ipynb_checkpoints`.
-pub(super) fn is_hidden(path: &[u8]) -> bool {
-    path.split(|&byte| byte == b'/').any(|name| name.starts_with(b"."))
 }
 
 /// That of a file without compression is its own.

@@ -1,14 +1,14 @@
 //! Finds the [`RecordFiles`] that paths, directories and patterns stand for. An index spares a request for each file.
 
 use super::invalid;
-use super::left_out::{COMPRESSIONS, decompressed_name, is_hidden, refuse_left_out, suspect_files};
+use super::left_out::{COMPRESSIONS, decompressed_name, refuse_left_out, suspect_files};
 use super::live_links::LiveFiles;
 use super::pattern_advice::choice_advice;
 use super::ranges::LOOKUPS_AT_A_TIME;
 use super::record_files::{IndexedRun, RecordFile, RecordFiles, RecordView};
 use super::sample_set::SampleTable;
 use super::splits::{mixed_splits, relative_names};
-use super::trees::{ALL_FILES, ROWS_AT_A_TIME, has_plain_index, no_samples, open_tree};
+use super::trees::{ALL_FILES, ROWS_AT_A_TIME, has_plain_index, is_hidden, no_samples, open_tree};
 use crate::client::{Client, FrozenDirectory};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};

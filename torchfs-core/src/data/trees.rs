@@ -2,7 +2,6 @@
 
 use super::files::{ListedRows, ListedScope};
 use super::invalid;
-use super::left_out::is_hidden;
 use super::links::LinkedTree;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
@@ -86,6 +85,11 @@ fn would_be_sample(path: &[u8], selection: &Selection, is_needed: fn(&[u8]) -> b
     let name = path.rsplit(|&byte| byte == b'/').next().unwrap_or_default();
     let is_document = DOCUMENTS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
     is_chosen || (!name.contains(&b'.') && !is_document && !is_hidden(path))
+}
+
+/// Jupyter keeps copies in `.ipynb_checkpoints`.
+pub(super) fn is_hidden(path: &[u8]) -> bool {
+    path.split(|&byte| byte == b'/').any(|name| name.starts_with(b"."))
 }
 
 fn has_chosen_suffix(path: &[u8], selection: &Selection) -> bool {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a whole shard, or a small file whose hash is known | its hash |
 //! | another part of a shard | one spare shard must agree with the k sources |
-//! | such a part, without a spare shard | none: the [writer and the scrub](super::parity_check) check the parity |
+//! | such a part, without a spare shard | none: the [writer and the scrub](super::parity_fit) check the parity |
 //!
 //! Only a mismatch leads to an [audit](super::parity_audit), which fetches the whole stripe.
 

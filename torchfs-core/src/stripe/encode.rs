@@ -1,6 +1,6 @@
 //! [`encode_stripe`]: makes the shards of a stripe from its content, and checks their parity.
 
-use super::parity_check::parity_fits;
+use super::parity_fit::parity_fits;
 use crate::buffer_pool;
 use crate::checksum::block_checksums;
 use crate::erasure::ChosenCodes;

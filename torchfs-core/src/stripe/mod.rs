@@ -8,8 +8,8 @@
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests. With a hash from `file_hashes`, a small file needs no proof.
 //! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
-//! - `parity_check` checks parity for writers and the scrub. `decoding` verifies what parity restores. After a mismatch,
-//!   `parity_audit` finds the wrong shards.
+//! - `parity_fit` checks parity for writers, and for the scrub in `parity_check`. `decoding` verifies what parity restores.
+//!   After a mismatch, `parity_audit` finds the wrong shards.
 //! - `packer` assigns small files to positions in shared stripes.
 //! - `spread` decides which nodes may hold which shards.
 //! - `flow` queues all requests. `window` decides how much a node gets at a time, `latency` when it is late.
@@ -33,6 +33,7 @@ mod many;
 mod packer;
 mod parity_audit;
 mod parity_check;
+mod parity_fit;
 mod proof_fallback;
 mod range_read;
 mod release;

@@ -1,15 +1,14 @@
-//! Checks that the parity of a stripe fits its data while all shards are there: in its writer, and in the scrub. A degraded
-//! read cannot afford that.
+//! The scrub's check that the parity of a stored stripe fits its data. It needs all shards, so a degraded read cannot afford it.
 
 use super::StripeIo;
 use super::decoding::WantedRanges;
 use super::fetch::check_range;
 use super::parity_audit::parity_hashes;
-use crate::erasure::code;
+use super::parity_fit::{blames_data, parity_fits};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::ShardId;
 use crate::integrity::ShardHash;
-use crate::layout::{Codec, Profile, Stripe, StripeShape};
+use crate::layout::Stripe;
 use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
@@ -17,55 +16,6 @@ use std::sync::Arc;
 
 /// A parity shard, and the hash that it should have if that is known.
 type WrongParity = (ShardId, Option<ShardHash>);
-
-/// Whether all parity fits the data by the stored codec. `shards` are the k+m folds of a stripe, or the same block of all its
-/// shards. Those of data count as padded with zeros to `len`.
-pub(super) fn parity_fits(profile: Profile, shards: &[Bytes], len: usize) -> Result<bool> {
-    let code = code(profile)?;
-    let data = usize::from(profile.data);
-    if profile.codec == Codec::Novelpoly {
-        // Its decoder takes a millisecond for any length, as much as the save of a small file.
-        let inputs: Vec<&[u8]> = shards[..data].iter().map(Bytes::as_ref).collect();
-        let mut parity = vec![vec![u8::MAX; len]; profile.parity.into()];
-        code.encode(&inputs, &mut parity.iter_mut().map(Vec::as_mut_slice).collect::<Vec<_>>())?;
-        return Ok(parity == shards[data..]);
-    }
-
-    // It decodes, because a faulty encoder would repeat its result.
-    for first in (data..shards.len()).step_by(data) {
-        let parity = first..shards.len().min(first + data);
-        let lost = Vec::from_iter(0..parity.len());
-        let mut sources = vec![None; shards.len()];
-        for index in (lost.len()..data).chain(parity) {
-            sources[index] = Some(&shards[index][..]);
-        }
-
-        for (restored, shard) in code.reconstruct(&sources, len, &lost)?.iter().zip(shards) {
-            if restored.strip_prefix(&shard[..]).is_none_or(|padding| padding != vec![0; padding.len()]) {
-                return Ok(false);
-            }
-        }
-    }
-    Ok(true)
-}
-
-/// Whether the parity does not fit the data, but would if one data shard had other bytes.
-fn blames_data(shape: StripeShape, folds: &[Bytes]) -> Result<bool> {
-    if parity_fits(shape.profile, folds, FOLD_BYTES)? {
-        return Ok(false);
-    }
-    let data = usize::from(shape.profile.data);
-    for suspect in shape.stored_shards().filter(|&index| index < data) {
-        let source = |index: usize| (index != suspect && index <= data).then(|| &folds[index][..]);
-        let sources: Vec<_> = (0..folds.len()).map(source).collect();
-        let mut corrected = folds.to_vec();
-        corrected[suspect] = code(shape.profile)?.reconstruct(&sources, FOLD_BYTES, &[suspect])?.remove(0).into();
-        if parity_fits(shape.profile, &corrected, FOLD_BYTES)? {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
 
 impl StripeIo {
     /// Returns the parity shards of a stored stripe that do not fit its data, with the hashes that they should have. Each node

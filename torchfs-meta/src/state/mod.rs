@@ -22,6 +22,7 @@ mod census;
 #[cfg(test)]
 mod census_test;
 mod charges;
+mod claim_table;
 mod cluster;
 mod content;
 mod dedup;

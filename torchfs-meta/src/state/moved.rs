@@ -6,7 +6,7 @@ use super::keys;
 use super::record::StripeRecord;
 use super::stripe::find;
 use super::tx::{Tx, TxResult, fail};
-use super::{parity_claims, unhashed};
+use super::{claim_table, unhashed};
 use crate::kv::KvRead;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::Stripe;
@@ -32,7 +32,7 @@ pub(super) fn move_shard(tx: &mut Tx<'_>, shard: ShardId, from: Option<NodeId>, 
         let message = format!("storage node {to} has another shard of stripe {}", shard.stripe);
         return fail(ErrorKind::Conflict, message);
     }
-    if parity_claims::is_claimed(tx, shard)? {
+    if claim_table::is_claimed(tx, shard)? {
         return fail(ErrorKind::Corrupt, format!("shard {shard} is reported as wrong parity"));
     }
     let was_bad = record.bad & 1 << index != 0;
@@ -70,7 +70,7 @@ pub(super) fn report_hashes(tx: &mut Tx<'_>, node: NodeId, hashes: &[(ShardId, S
             continue;
         }
         let (known, was_bad) = (record.stripe.hash(index), record.bad & 1 << index != 0);
-        if known.is_some_and(|known| known != *hash || !was_bad) || parity_claims::is_claimed(tx, *shard)? {
+        if known.is_some_and(|known| known != *hash || !was_bad) || claim_table::is_claimed(tx, *shard)? {
             continue;
         }
         unhashed::remove(tx, &record.stripe)?;

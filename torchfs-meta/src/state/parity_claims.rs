@@ -3,32 +3,15 @@
 //! A storage node *claims* the right hash, and the shard counts as bad from then on. The hash changes only when a second node
 //! claims the same, so that no single node can alter decoded bytes. Repair then restores the shard like any other.
 
+use super::claim_table::{ParityClaim, claims, forget};
 use super::keys::{self, TreeTable};
 use super::moved::find_in_use;
 use super::rule_checker::RuleChecker;
 use super::tx::{Tx, TxResult, fail};
 use super::{stripe, unhashed};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::NodeRecord;
 use torchfs_protocol::{ErrorKind, NodeId, ShardId, StripeId};
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct ParityClaim {
-    node: NodeId,
-    hash: Option<ShardHash>,
-}
-
-/// The open claims of a stripe, by the index of their shard.
-fn claims(tx: &Tx<'_>, stripe: StripeId) -> TxResult<BTreeMap<u8, ParityClaim>> {
-    Ok(tx.get(&TreeTable::ParityClaims.key(stripe.0))?.unwrap_or_default())
-}
-
-/// Whether a shard stays bad although it matches its hash.
-pub(super) fn is_claimed(tx: &Tx<'_>, shard: ShardId) -> TxResult<bool> {
-    Ok(claims(tx, shard.stripe)?.contains_key(&shard.index))
-}
 
 /// See [`MaintenanceOp::ClaimParity`](torchfs_protocol::meta::maintenance::MaintenanceOp::ClaimParity).
 pub(super) fn claim(tx: &mut Tx<'_>, node: NodeId, shard: ShardId, hash: Option<ShardHash>) -> TxResult<()> {
@@ -60,10 +43,6 @@ pub(super) fn claim(tx: &mut Tx<'_>, node: NodeId, shard: ShardId, hash: Option<
         tx.put(TreeTable::ParityClaims.key(shard.stripe.0), &open)?;
     }
     if is_right { Ok(()) } else { stripe::mark_bad(tx, &[shard]) }
-}
-
-pub(super) fn forget(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()> {
-    tx.delete_if_present(TreeTable::ParityClaims.key(stripe.0))
 }
 
 /// The rules of this module, for [`fsck`](super::fsck()).

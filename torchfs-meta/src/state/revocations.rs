@@ -10,7 +10,7 @@ use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_8, RestoredBackup, Timestamp};
+use torchfs_protocol::meta::{RestoredBackup, Timestamp};
 use torchfs_protocol::security::{Role, TokenId, TokenRecord};
 use torchfs_protocol::{Error, ErrorKind, NodeUuid, Result};
 
@@ -33,14 +33,6 @@ fn awaited(tx: &Tx<'_>) -> TxResult<AwaitedRevocations> {
 
 fn is_unconfirmed(tx: &Tx<'_>) -> TxResult<bool> {
     Ok(tx.get::<RestoredBackup>(&keys::restored_backup())?.is_some())
-}
-
-/// Makes the storage nodes ask for the revoked tokens. They learn the version of the map with each heartbeat.
-pub(super) fn announce(tx: &mut Tx<'_>) -> TxResult<()> {
-    if tx.format_level()? < FORMAT_LEVEL_0_8 {
-        return Ok(());
-    }
-    edit_counters(tx, |counters| counters.map_version.0 += 1)
 }
 
 /// Begins the wait, in the state of a backup. Where connections need no certificate, tokens protect nothing.
@@ -84,7 +76,7 @@ pub(super) fn recover(tx: &mut Tx<'_>, now: Timestamp, node: NodeUuid, tokens: &
     }
     if !tokens.is_empty() {
         tx.put(keys::retired_tokens(), &retired)?;
-        announce(tx)?;
+        security::announce_revocations(tx)?;
     }
 
     let mut awaited = awaited(tx)?;

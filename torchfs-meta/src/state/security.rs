@@ -4,11 +4,11 @@ use super::EntryTimes;
 use super::quota::DirectoryPaths;
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
-use super::{inode, keys, revocations, scope, tree_totals};
+use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_4, RestoredBackup, Timestamp};
+use torchfs_protocol::meta::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_8, RestoredBackup, Timestamp};
 use torchfs_protocol::security::{
     AuthorityPem, ClientAccess, FORMAT_LEVEL_SCOPES, NewToken, PublicKey, Role, ScopeDirectory, SecurityOp,
     SecurityState, Subject, TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
@@ -86,6 +86,14 @@ pub(super) fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
     table.iter().map(|(key, bytes)| Ok((keys::token_id(key)?, decode(key, bytes)?))).collect()
 }
 
+/// Makes the storage nodes ask for the revoked tokens. They learn the version of the map with each heartbeat.
+pub(super) fn announce_revocations(tx: &mut Tx<'_>) -> TxResult<()> {
+    if tx.format_level()? < FORMAT_LEVEL_0_8 {
+        return Ok(());
+    }
+    inode::edit_counters(tx, |counters| counters.map_version.0 += 1)
+}
+
 pub(super) fn retired(tx: &Tx<'_>) -> TxResult<RetiredTokens> {
     Ok(tx.get(&keys::retired_tokens())?.unwrap_or_default())
 }
@@ -126,7 +134,7 @@ pub(super) fn change(tx: &mut Tx<'_>, times: EntryTimes, op: &SecurityOp) -> TxR
                 return fail(ErrorKind::NotFound, format!("there is no token {id}"));
             };
             record.revoke(times.wall);
-            revocations::announce(tx)?;
+            announce_revocations(tx)?;
             tx.put(keys::token(*id), &record)
         }
         SecurityOp::SetPlainAccess(allows_plain) => {

@@ -8,7 +8,7 @@ use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
-use super::{allocation, backup_hold, forwarding, frozen, keys, origin, parity, parity_claims, unhashed};
+use super::{allocation, backup_hold, claim_table, forwarding, frozen, keys, origin, parity, unhashed};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::moves::StripeSafety;
@@ -275,7 +275,7 @@ fn become_garbage(tx: &mut Tx<'_>, time: Timestamp, record: &mut StripeRecord) -
     let moved_at = forwarding::note_emptied(tx, stripe.id)?;
     let time = backup_hold::keep(tx, stripe.id, record.stored_bytes(), moved_at)?.unwrap_or(time);
     tx.delete_if_present(TreeTable::StripeCopies.key(stripe.id.0))?;
-    parity_claims::forget(tx, stripe.id)?;
+    claim_table::forget(tx, stripe.id)?;
     record.garbage_since = Some(time);
     for node in distinct_nodes(stripe) {
         tx.delete(keys::stripe_of_node(node, stripe.id));

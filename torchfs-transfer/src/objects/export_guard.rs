@@ -1,8 +1,8 @@
 //! [`ExportGuard`]: only its own export changes the objects of an exported snapshot. Otherwise it could not be restored.
 
 use super::comparison::is_excluded;
+use super::file_bytes::has_same_bytes;
 use super::report::MANIFEST_KEY;
-use super::upload::has_same_bytes;
 use crate::exclusions::Exclusions;
 use crate::sync::options::SyncOptions;
 use futures::future::{join_all, try_join_all};

@@ -8,6 +8,7 @@ use super::cluster_entry::{ClusterEntries, ClusterEntry};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
 use super::export_guard::{ExportGuard, KeptExports, refuse_export_above};
+use super::file_bytes::{has_same_bytes, read_part};
 use super::new_keys::NewKeys;
 use super::origin_guard::OriginGuard;
 use super::report::{ObjectReport, SkipReason};
@@ -24,7 +25,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
-use torchfs_core::content::{FileContent, FileRange};
+use torchfs_core::content::FileContent;
 use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result, Version};
@@ -32,9 +33,6 @@ use torchfs_objects::{ObjectInfo, ObjectTarget};
 
 /// The version of a file whose content has not changed since its creation.
 const FIRST_VERSION: Version = Version(1);
-
-/// A file and an object are compared in pieces of this size.
-const COMPARED_BYTES_MAX: u64 = 8 << 20;
 
 /// Writes the files below the directory `source` as objects.
 ///
@@ -482,31 +480,4 @@ impl ObjectWriter {
             Err(error) => KeyOutcome::NotDeleted(key, error),
         }]
     }
-}
-
-/// Reads both a file and an object, if they have the same size.
-pub async fn has_same_bytes(
-    client: &Client,
-    target: &ObjectTarget,
-    content: &FileContent,
-    object: &ObjectInfo,
-) -> Result<bool> {
-    if content.attr().size != object.size {
-        return Ok(false);
-    }
-    for start in (0..object.size).step_by(COMPARED_BYTES_MAX as usize) {
-        let range = start..object.size.min(start + COMPARED_BYTES_MAX);
-        let here = read_part(client.clone(), content.range(range.clone()), Arc::default()).await?;
-        if here != target.source().read(object, range).await? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-pub async fn read_part(client: Client, range: Result<FileRange>, progress: Arc<Progress>) -> Result<Bytes> {
-    let mut pieces = client.content().read_pieces(range?).await?;
-    let part = if pieces.len() == 1 { pieces.remove(0) } else { Bytes::from(pieces.concat()) };
-    progress.bytes.fetch_add(part.len() as u64, Relaxed);
-    Ok(part)
 }

@@ -2,8 +2,9 @@
 
 use super::inventory::{ExistingObject, PrefixInventory};
 use super::rescues::RescueCopies;
+use crate::objects::file_bytes::read_part;
 use crate::objects::report::MANIFEST_KEY;
-use crate::objects::upload::{ObjectWriter, UploadedFile, read_part};
+use crate::objects::upload::{ObjectWriter, UploadedFile};
 use crate::offsite::walk::WalkedEntry;
 use crate::scratch::scratch_error;
 use crate::sync::options::SyncOptions;
