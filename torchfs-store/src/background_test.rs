@@ -220,6 +220,8 @@ async fn a_scrub_finds_wrong_parity_and_counts_the_stripes_that_it_cannot_check(
         for (defect, bad) in defects {
             let cluster = SmallCluster::new();
             let stripe = cluster.miswrite(data_bytes, defect).await;
+            // Parity of zeros also fits an only data shard that should be zeros, so nothing shows which is wrong.
+            let bad = if stripe.shape.shard_len(1) == 0 { bad.min(1) } else { bad };
             assert_eq!(cluster.scrub(0..0).await, ScrubResult::default(), "it is not due");
             assert_eq!(cluster.scrub(ALWAYS).await, ScrubResult { read: 1, bad, hashed: 0, unchecked: 0 });
 

@@ -230,7 +230,7 @@ fn a_dry_run_fails_where_the_real_one_would() {
     let [file, directory] = ["file", "directory"].map(|name| fixture.path(name).display().to_string());
     ["file/a", "directory/a/b"].into_iter().for_each(|name| write_file(&fixture.path(name), b"x"));
     fixture.ok(["put", "-r", &file, &directory, "/"]);
-    for (source, target) in [(&*file, "//directory"), ("//file", &*directory)] {
+    for (source, target) in [(&*file, "//directory"), ("torchfs:///file", &*directory)] {
         assert!(fixture.run(["sync", "-n", source, target]).failed_with(10).contains("--delete replaces it"));
         assert_eq!(fixture.run(["sync", "-n", "--delete", source, target]).ok(), "delete a\ncopy a\n");
     }
