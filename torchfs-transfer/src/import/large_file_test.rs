@@ -23,6 +23,7 @@ const DEADLINE: Duration = Duration::from_secs(120);
 struct OriginState {
     /// The offset of a byte that it sends wrong.
     damaged: Option<u64>,
+    /// Without those of hedged requests, which depend on the speed of the machine.
     sent_bytes: u64,
     checksum_requests: u64,
 }
@@ -56,7 +57,9 @@ impl LargeFileRig {
             };
             let range = first.parse::<u64>().unwrap()..last.parse::<u64>().unwrap() + 1;
             let mut body = content[range.start as usize..range.end as usize].to_vec();
-            state.sent_bytes += body.len() as u64;
+            if !request.headers.contains_key("x-torchfs-hedge") {
+                state.sent_bytes += body.len() as u64;
+            }
             if let Some(offset) = state.damaged.filter(|offset| range.contains(offset)) {
                 body[(offset - range.start) as usize] ^= 1;
             }
