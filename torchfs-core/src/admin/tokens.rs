@@ -203,7 +203,7 @@ pub async fn create_token_with(
             }
             sleep(Duration::from_millis(100)).await;
         }
-        // Writers respect the scope from now on, and nobody has the secret yet.
+        // Writers respect the scope from now on, and no client has the secret yet.
         if let Err(error) = Box::pin(client.separate_scope(directories, &options.progress)).await {
             // Without its secret, a token that stays does no harm.
             drop(revoke_token(client, id).await);

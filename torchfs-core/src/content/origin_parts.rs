@@ -202,7 +202,7 @@ impl UnstoredPart {
         self.release(outcome);
     }
 
-    /// Frees its memory, and then wakes those who wait until it is stored.
+    /// Frees its memory, and then wakes the tasks that wait until it is stored.
     fn release(self, outcome: Result<()>) {
         drop(self.slot);
         self.stored.send(outcome).ok();

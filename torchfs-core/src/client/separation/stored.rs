@@ -192,7 +192,7 @@ impl Client {
         if content.stripes.iter().any(|stripe| stripe.id > newest) {
             return Ok(());
         }
-        // Who can read only a part of a snapshot does not get its index.
+        // A client that can read only a part of a snapshot does not get its index.
         let Some(snapshot) = self.meta().find_snapshots(SnapshotQuery::OfRoot(root)).await?.pop() else {
             return Ok(());
         };

@@ -77,7 +77,7 @@ impl StripeUse {
                 match stripes.read(&self.stripe, start..gap.end.min(start + PROBE_BYTES)).await {
                     Ok(bytes) if bytes.iter().any(|&byte| byte != 0) => return Ok(true),
                     Ok(_) => {}
-                    // It is deleted, so nobody can read it.
+                    // It is deleted, so no client can read it.
                     Err(error) if error.kind() == ErrorKind::Stale => return Ok(false),
                     Err(error) => return Err(error),
                 }
