@@ -81,7 +81,8 @@ pub use paths::snapshots::SnapshotOptions;
 #[doc(hidden)]
 pub use paths::sorted_walk::{SortedEntry, SortedStep, SortedWalk};
 pub use paths::tree::PatternScope;
-pub use paths::versions::{ListedVersion, RestoredFiles, UndeleteReport, VersionDepth};
+pub use paths::undelete::{RestoredFiles, UndeleteReport};
+pub use paths::versions::{ListedVersion, VersionDepth};
 #[doc(hidden)]
 pub use paths::{snapshot_digest::digest_record, snapshot_lineage::SnapshotLineage};
 pub use publishing::directory::StagedDirectory;

@@ -12,6 +12,7 @@ pub(super) mod snapshot_lineage;
 pub(super) mod snapshots;
 pub(super) mod sorted_walk;
 pub(super) mod tree;
+pub(super) mod undelete;
 pub(super) mod versions;
 mod whole_files;
 
