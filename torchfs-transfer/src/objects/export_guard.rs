@@ -120,10 +120,18 @@ impl ExportGuard {
     }
 
     /// Fails if the copy would change the export at `prefix`, which is empty or ends with a slash.
-    pub async fn check_export(&self, prefix: &str) -> Result<()> {
+    async fn check_export(&self, prefix: &str) -> Result<()> {
         let manifest = self.source.join(format!("{prefix}{MANIFEST_KEY}").as_bytes());
         // A source with a manifest is the copy of an export, and is mirrored whole.
-        if self.client.lstat(manifest.bytes()).await.is_ok() || self.leaves_alone(prefix).await? {
+        if self.client.lstat(manifest.bytes()).await.is_ok() {
+            return Ok(());
+        }
+        self.check_left_alone(prefix).await
+    }
+
+    /// Fails if the source has an entry at the `prefix` of an export, or if the copy would delete its objects.
+    pub async fn check_left_alone(&self, prefix: &str) -> Result<()> {
+        if self.leaves_alone(prefix).await? {
             return Ok(());
         }
         Err(refusal(&self.target.source().url().join(prefix)))
@@ -154,8 +162,8 @@ async fn has_manifest(target: &ObjectTarget, prefix: &ObjectUrl) -> Result<bool>
 
 fn refusal(export: &ObjectUrl) -> Error {
     let message = format!(
-        "{export} has an exported snapshot, which this copy would ruin: only a whole DIR@LABEL may be copied there; to \
-         give it up, delete its object {MANIFEST_KEY}"
+        "{export} has an exported snapshot, which this copy would ruin: choose another prefix, or copy a whole DIR@LABEL \
+         to exactly that one; to give it up, delete its object {MANIFEST_KEY}"
     );
     Error::new(ErrorKind::Exists, message)
 }

@@ -371,6 +371,43 @@ impl BucketRig {
         self.proxy.clear_faults();
     }
 
+    async fn no_export_takes_the_objects_of_another(&self) {
+        let client = &self.rig.client;
+        let export = async |snapshot: &str, prefix: &str| {
+            let report = crate::export_snapshot(client, snapshot, &self.target(prefix), SyncOptions::default()).await;
+            report.map(|report| assert!(report.digest.is_some(), "{report:?}")).map_err(|error| error.kind())
+        };
+        for label in ["v1", "v2"] {
+            self.rig.write_file("/inner/f", label.as_bytes()).await;
+            client.create_snapshot("/inner", label).await.unwrap();
+        }
+        export("/inner@v1", "nest/in").await.unwrap();
+        counts(self.import("nest", SyncOptions::default()).await);
+        client.create_snapshot("/nest", "same").await.unwrap();
+        self.rig.write_file("/nest/in/f", b"edited").await;
+        client.create_snapshot("/nest", "edited").await.unwrap();
+        // Here, the copy of the export is just files of the snapshot.
+        export("/nest@same", "outer").await.unwrap();
+
+        let before = [self.objects_below("nest").await, self.objects_below("outer").await];
+        let attempts = [
+            export("/nest@same", "nest").await,
+            export("/nest@edited", "nest").await,
+            export("/inner@v2", "outer/in").await,
+            export("/inner@v2", "outer/empty").await,
+        ];
+        assert_eq!(attempts, [Err(ErrorKind::Exists); 4]);
+        assert!([self.objects_below("nest").await, self.objects_below("outer").await] == before);
+
+        // An export that was interrupted before its manifest resumes, and the next one replaces its files.
+        self.target("outer").delete(crate::MANIFEST_KEY).await.unwrap();
+        export("/nest@same", "outer").await.unwrap();
+        export("/nest@edited", "outer").await.unwrap();
+        // Exports that share no object stay usable.
+        export("/inner@v1", "nest").await.unwrap();
+        export("/inner@v2", "nest/in").await.unwrap();
+    }
+
     async fn a_copy_of_an_export_replaces_it_only_with_its_manifest(&self) {
         let export: Files = ["d/-edited", "d/.torchfs-manifest", "d/removed", "d/same"]
             .map(|key| (key.to_owned(), b"old".to_vec()))
@@ -494,6 +531,7 @@ impl BucketRig {
         Box::pin(self.a_changed_object_is_copied_in_its_new_version()).await;
         Box::pin(self.names_that_cannot_be_keys_are_reported()).await;
         Box::pin(self.no_copy_changes_an_exported_snapshot()).await;
+        Box::pin(self.no_export_takes_the_objects_of_another()).await;
         Box::pin(self.a_copy_of_an_export_replaces_it_only_with_its_manifest()).await;
     }
 }

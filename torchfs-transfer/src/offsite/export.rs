@@ -6,6 +6,7 @@
 mod inventory;
 mod leftovers;
 mod listing;
+mod nesting;
 mod rescues;
 mod writer;
 
@@ -14,7 +15,6 @@ use super::manifest::ManifestWriter;
 use super::report::{SnapshotSyncReport, tolerate_damage};
 use super::walk::{ManifestWalk, SentSnapshot, WalkHashes};
 use crate::objects::comparison::check_options;
-use crate::objects::export_guard::{ExportGuard, refuse_export_above};
 use crate::objects::keys::{directories_of, may_be_rewritten};
 use crate::objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY, PREVIOUS_PREFIX};
 use crate::objects::window::{FILE_BYTES_MIN, GROUP_BYTES, TaskWindow};
@@ -27,6 +27,7 @@ use futures::future::BoxFuture;
 use inventory::PrefixInventory;
 use leftovers::delete_leftovers;
 use listing::{ListedObject, PrefixListing, is_file_key};
+use nesting::refuse_other_exports;
 use serde::{Deserialize, Serialize};
 use std::mem::take;
 use std::sync::Arc;
@@ -48,8 +49,8 @@ const KEY_BYTES_MAX: usize = 1024;
 ///
 /// # Errors
 /// `InvalidInput` if `snapshot` is not a whole snapshot, and for exclusions and [`SyncOptions::is_checksum`]. `Exists`
-/// if an export above or below the target would change. Errors of the bucket and of the cluster. Damaged files are listed
-/// in the report, and the export then has no new manifest.
+/// inside another export, and if objects of one below the target would be used or deleted. Errors of the bucket and of the
+/// cluster. Damaged files are listed in the report, and the export then has no new manifest.
 pub async fn export_snapshot(
     client: &Client,
     snapshot: impl AsRef<[u8]>,
@@ -85,7 +86,7 @@ fn export<'a>(
         }
         let SentSnapshot { root, header } = SentSnapshot::open(client, path).await?;
         let inventory = Arc::new(PrefixInventory::load(target.source()).await?);
-        Box::pin(refuse_other_exports(ExportGuard::new(client, path, target, options), target, &inventory)).await?;
+        Box::pin(refuse_other_exports(client, path, target, options, &inventory)).await?;
         if inventory.listing.get(EXPORT_MARKER_KEY)?.is_none() && !options.is_dry_run {
             Box::pin(target.put(EXPORT_MARKER_KEY, Bytes::new(), "")).await?;
         }
@@ -126,20 +127,6 @@ fn export<'a>(
         report.sync = export.report;
         Ok(report)
     })
-}
-
-/// Fails if objects of the target belong to another export.
-async fn refuse_other_exports(guard: ExportGuard, target: &ObjectTarget, inventory: &PrefixInventory) -> Result<()> {
-    let listing = &inventory.listing;
-    if listing.has_keys() && listing.get(EXPORT_MARKER_KEY)?.is_none() && !inventory.has_manifest() {
-        refuse_export_above(target, target.source().url()).await?;
-    }
-    for prefix in &listing.inner_exports {
-        if !inventory.is_in_manifest(&format!("{prefix}{MANIFEST_KEY}"))? {
-            guard.check_export(prefix).await?;
-        }
-    }
-    Ok(())
 }
 
 /// A file of the new manifest.

@@ -47,10 +47,6 @@ impl PrefixListing {
         Ok(PrefixListing { keys: Mutex::new(keys), objects, directories, inner_exports })
     }
 
-    pub fn has_keys(&self) -> bool {
-        self.keys.lock().count() > 0
-    }
-
     /// All keys, in the order of the listing. A second call gets none.
     pub fn take_keys(&self) -> ScratchList<String> {
         std::mem::take(&mut *self.keys.lock())
