@@ -5,6 +5,7 @@ import signal
 import subprocess
 import threading
 import time
+import warnings
 from datetime import timedelta
 from functools import partial
 from itertools import islice
@@ -24,7 +25,7 @@ from urls import new_directory, run_python
 from torchfs._client.staged import StagedDirectory
 from torchfs._client.staging_names import is_staging_name, staging_prefix
 from torchfs.filesystem import TorchFileSystem
-from torchfs.transformers import CheckpointCallback
+from torchfs.transformers import AnnounceCallback, CheckpointCallback
 
 
 @pytest.fixture
@@ -42,25 +43,37 @@ def kill(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@pytest.mark.parametrize("background", [False, True])
-def test_no_rank_ends_at_sigterm_before_the_running_upload_is_published(fs, tmp_path, background):
+def terminate_group():
+    """From another process, as a scheduler does."""
+    subprocess.run(["sh", "-c", f"trap '' TERM; kill -TERM -{os.getpid()}"], check=True)
+
+
+@pytest.mark.parametrize(("background", "workers"), [(False, 0), (True, 0), (False, 1)])
+def test_no_rank_ends_at_sigterm_before_the_running_upload_is_published(fs, tmp_path, background, workers):
+    """The death of a worker raises an error in the training loop."""
     url = f"torchfs://{new_directory(fs)}"
 
     def program(_):
         def terminate(**_):
             pids[int(os.environ["RANK"])].write_text(str(os.getpid()))
-            os.kill(os.getpid(), signal.SIGTERM)
+            if workers:
+                wait_until(lambda: checkpoints._upload._thread)
+                terminate_group()
+            else:
+                os.kill(os.getpid(), signal.SIGTERM)
             if os.environ["RANK"] == "0":
                 # Rank 1 has one small file. A zombie has no executable.
                 wait_until(lambda: pids[1].exists() and pids[1].read_text())
                 time.sleep(1)
                 assert os.path.exists(f"/proc/{pids[1].read_text()}/exe")
 
+        warnings.filterwarnings("ignore", "torchfs: the program ends")
         before_each_upload(terminate)
+        checkpoints = CheckpointCallback(url, background=background)
         # In the background, only a thread is left to end the process.
         stuck = Events(on_save=lambda _: threading.Event().wait())
         disk = tmp_path / os.environ["RANK"]
-        trainer_for(str(disk), [CheckpointCallback(url, background=background), stuck]).train()
+        trainer_for(str(disk), [checkpoints, stuck], dataloader_num_workers=workers).train()
 
     pids = [tmp_path / f"pid-{rank}" for rank in range(2)]
     codes = run_job(program, Journal(tmp_path / "journal"))
@@ -173,6 +186,10 @@ def test_the_search_skips_only_what_a_killed_trainer_has_left(fs, point):
     run_ranks(program)
     Path(run, "checkpoint-3").mkdir()
     assert Path(run, "checkpoint-2").exists() and find() == f"{run}/checkpoint-1"
+    # The save at SIGTERM begins with this file.
+    Path(run, "checkpoint-3/checkpoint-is-incomplete.txt").touch()
+    assert find() == f"{run}/checkpoint-1"
+    Path(run, "checkpoint-3/checkpoint-is-incomplete.txt").unlink()
     # As release 0.7 has left a killed save.
     Path(run, "checkpoint-1/trainer_state.json").write_text("{}")
     Path(run, "checkpoint-3/model.safetensors").touch()
@@ -196,18 +213,19 @@ def test_a_rank_may_begin_a_second_save_of_a_step_while_rank_0_waits_for_the_fir
     run_ranks(program, 2)
 
 
+def request_save(_):
+    signal.getsignal(signal.SIGTERM).__self__.is_checkpoint_requested = True
+
+
 def test_the_save_at_sigterm_does_not_overwrite_the_checkpoint_of_its_step(fs, point):
     run = point + new_directory(fs)
 
     def program(event, resume):
-        def request(_):
-            signal.getsignal(signal.SIGTERM).__self__.is_checkpoint_requested = True
-
         def record(directory):
             saves.append(os.path.basename(directory))
             save(directory)
 
-        trainer = trainer_for(run, [Events(**{event: request})], enable_jit_checkpoint=True, save_total_limit=1)
+        trainer = trainer_for(run, [Events(**{event: request_save})], enable_jit_checkpoint=True, save_total_limit=1)
         saves, save, trainer._save_rng_state = [], trainer._save_rng_state, record
         trainer.train(resume_from_checkpoint=resume)
         return saves
@@ -216,12 +234,27 @@ def test_the_save_at_sigterm_does_not_overwrite_the_checkpoint_of_its_step(fs, p
     assert run_ranks(partial(program, "on_train_begin", True), 2) == [[]] * 2
 
 
+def test_the_save_at_sigterm_stays_beside_the_best_checkpoint(fs, point):
+    run = point + new_directory(fs)
+
+    def program():
+        warnings.filterwarnings("ignore", "torchfs: .*not announced")
+        best = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2}
+        callbacks = [AnnounceCallback(), Events(on_save=request_save)]
+        trainer = trainer_for(run, callbacks, enable_jit_checkpoint=True, save_total_limit=1, **best)
+        trainer.train()
+        return trainer.args.save_total_limit
+
+    assert run_ranks(program) == [1]
+    assert sorted(os.listdir(run)) == ["checkpoint-2", "checkpoint-3"]
+
+
 @pytest.mark.parametrize("method", ["fork", "forkserver"])
 def test_a_worker_ends_only_at_the_sigterm_of_its_parent(fs, tmp_path, method):
     def use_worker(_):
         batches = iter(torch.utils.data.DataLoader(range(9), batch_size=None, num_workers=1, multiprocessing_context=method))
         # The worker is still starting.
-        subprocess.run(["sh", "-c", f"trap '' TERM; kill -TERM -{os.getpid()}"], check=True)
+        terminate_group()
         assert list(islice(batches, 8)) == list(range(8))
         [worker] = batches._workers
         worker.terminate()
@@ -252,6 +285,43 @@ def test_lightning_finds_no_killed_save_and_the_next_one_removes_it(fs, point, t
     Path(run, f".torchfs-upload-hpc_ckpt_2.ckpt-{0:016}").write_text("x")
     save()
     assert os.listdir(run) == ["hpc_ckpt_2.ckpt"]
+
+
+def test_the_death_of_a_worker_raises_only_after_a_save_of_lightning(fs, point):
+    class KillsWorker:
+        def __reduce__(self):
+            signal.raise_signal(signal.SIGCHLD)
+            return int, ()
+
+    def program():
+        # As the handler of PyTorch does.
+        signal.signal(signal.SIGCHLD, lambda *_: 1 / 0)
+        for path in (f"{point}{directory}/mount.ckpt", f"torchfs://{directory}/url.ckpt"):
+            with pytest.raises(ZeroDivisionError):
+                lightning.fabric.plugins.TorchCheckpointIO().save_checkpoint({"state": KillsWorker()}, path)
+
+    directory = new_directory(fs)
+    run_ranks(program)
+    assert sorted(names(fs, directory)) == ["mount.ckpt", "url.ckpt"]
+
+
+def test_a_save_fails_after_its_mount_has_ended(cluster, fs):
+    """A mount within the job ends at its SIGTERM. The directory below it takes files."""
+
+    def unmount(step):
+        if step == 3:
+            cluster.run("umount", "--lazy", point)
+
+    def program():
+        trainer = trainer_for(run, [Events(on_step_end=unmount)])
+        with pytest.raises(OSError, match=f"the mount at {point} has ended"):
+            trainer.train()
+        with pytest.raises(OSError, match=f"the mount at {point} has ended"):
+            lightning.fabric.plugins.TorchCheckpointIO().save_checkpoint({}, f"{run}/last.ckpt")
+
+    with cluster.mount(tolerated="nothing is mounted") as point:
+        run = point + new_directory(fs)
+        run_ranks(program)
 
 
 @pytest.mark.parametrize("name", ["hpc_ckpt_2.ckpt", "ü" * 100])

@@ -34,6 +34,10 @@ class MountTable:
         """The `st_dev` of each mount of TorchFS."""
         return frozenset(mount.device for mount in self._mounts if mount.directory is not None)
 
+    def points(self) -> frozenset[str]:
+        """The mountpoint of each mount of TorchFS."""
+        return frozenset(mount.point for mount in self._mounts if mount.directory is not None)
+
     def locate(self, path: str) -> tuple[str | None, str] | None:
         """The metadata nodes and the path in the cluster for a local path. None unless it is on the mount of a cluster."""
         mount = self.mount_of(path)

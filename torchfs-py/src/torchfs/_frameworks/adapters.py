@@ -17,7 +17,7 @@ from torchfs._client.urls import PREFIX, url_of
 from torchfs._frameworks import checkpoint_paths, trainer_mounts
 from torchfs._frameworks.mount_saves import save_atomically
 from torchfs._frameworks.stray_files import refuse_mangled
-from torchfs._frameworks.write_checks import path_on_mount
+from torchfs._frameworks.write_checks import path_on_mount, read_mounts, refuse_ended_mount
 from torchfs.notices import package_of
 
 
@@ -56,11 +56,16 @@ def _adapt_lightning(module: ModuleType) -> None:
 @URL_CHECKPOINTS.adapter
 def _adapt_lightning_saves(module: ModuleType) -> None:
     """It ignores a PermissionError while it saves. After a token is revoked, training would go on without checkpoints."""
+    from torchfs._frameworks.worker_signals import delaying_worker_errors
+
     save = module._atomic_save
+    save_checkpoint = module.TorchCheckpointIO.save_checkpoint
+    read_mounts()
 
     @wraps(save)
     def save_or_raise(checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
         refuse_mangled("the checkpoint", filepath)
+        refuse_ended_mount(filepath)
         path = path_on_mount(filepath)
         if path is None and not os.fspath(filepath).startswith(PREFIX):
             return save(checkpoint, filepath, *args, **kwargs)
@@ -77,7 +82,16 @@ def _adapt_lightning_saves(module: ModuleType) -> None:
         with fs.transaction, fs.open(filepath, "wb") as file:
             file.write(content.getbuffer())
 
+    @wraps(save_checkpoint)
+    def save_despite_workers(plugin: Any, checkpoint: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        # The SIGTERM that has caused this save may be ending them.
+        with delaying_worker_errors():
+            if os.fspath(path).startswith(PREFIX) or path_on_mount(path):
+                return save_checkpoint(plugin, checkpoint, path, *args, **kwargs)
+        return save_checkpoint(plugin, checkpoint, path, *args, **kwargs)
+
     module._atomic_save = save_or_raise  # type: ignore[attr-defined]
+    module.TorchCheckpointIO.save_checkpoint = save_despite_workers
 
 
 @SAMPLER_POSITIONS.adapter

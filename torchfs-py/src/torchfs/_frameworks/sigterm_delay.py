@@ -40,7 +40,8 @@ class SigtermDelay:
         if os.getpid() != self._pid:
             self.release()
         elif not was_pending:
-            threading.Thread(target=self._exit_when_done, name="torchfs-sigterm", daemon=True).start()
+            # Python must wait for it: the signal may also end the workers of a loader, which raises in the training loop.
+            threading.Thread(target=self._exit_when_done, name="torchfs-sigterm", daemon=False).start()
 
     def _exit_when_done(self) -> None:
         """The main thread may never get to `release`, as in a collective with a rank that has ended."""

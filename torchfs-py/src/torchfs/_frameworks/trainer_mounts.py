@@ -18,13 +18,15 @@ from types import ModuleType
 from typing import Any
 
 from torchfs._client.staging_names import staging_prefix
-from torchfs._frameworks.write_checks import path_on_mount
+from torchfs._frameworks.write_checks import path_on_mount, read_mounts, refuse_ended_mount
 
 CHECKPOINT_NAME = re.compile(r"checkpoint-(\d+)")
 # Rank 0 writes it last, and then removes old checkpoints.
 STATE_NAME = "trainer_state.json"
 
 _MARKER_PREFIX = staging_prefix("rank")
+# The trainer's own marker, with which its save at SIGTERM begins.
+_SIGTERM_MARKER = "checkpoint-is-incomplete.txt"
 _POLL_SECONDS = 0.01
 
 
@@ -59,10 +61,12 @@ def adapt_saves(module: ModuleType) -> None:
     load = getattr(module.Trainer, "_load_optimizer_and_scheduler", None)
     if save is None or save_random_state is None or load is None:
         return
+    read_mounts()
 
     @wraps(save)
     def save_marked(trainer: Any, model: Any, trial: Any, *args: Any, **kwargs: Any) -> Any:
         directory = _directory_of_step(trainer, trial)
+        refuse_ended_mount(directory)
         trainer._torchfs_repeats = _repeats(trainer) + 1 if _has_saved(trainer, directory) else 0
         marker = directory / _marker_name(trainer, trainer.args.process_index)
         # The save begins with a collective, so these changes precede the files of all ranks.
@@ -73,6 +77,7 @@ def adapt_saves(module: ModuleType) -> None:
                 (directory / STATE_NAME).unlink(missing_ok=True)
         result = save(trainer, model, trial, *args, **kwargs)
         if is_marked:
+            refuse_ended_mount(directory)
             with suppress(FileNotFoundError):
                 marker.rmdir()
         trainer._torchfs_checkpoint = os.path.realpath(directory)
@@ -125,7 +130,7 @@ def _has_unmarked_files(directory: str) -> bool:
         names = os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError):
         return False
-    return bool(names) and not any(name.startswith(_MARKER_PREFIX) for name in names)
+    return bool(names) and not any(name.startswith((_MARKER_PREFIX, _SIGTERM_MARKER)) for name in names)
 
 
 def _is_complete(directory: str) -> bool:

@@ -46,6 +46,7 @@ class _SigtermSave(TrainerCallback):
     def __init__(self, replaced: Any) -> None:
         self._replaced = replaced
         self._saved_step: int | None = None
+        self._has_raised_limit = False
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if any(gather(self._replaced.jit_manager.is_checkpoint_requested)):
@@ -53,6 +54,10 @@ class _SigtermSave(TrainerCallback):
             control.should_save = state.global_step != self._saved_step
             # It would come before the save.
             control.should_evaluate = False
+            if args.save_total_limit == 1 and state.best_model_checkpoint:
+                # With either limit, the rotation keeps the best and the newest. With 1, the end of training removes the newest.
+                args.save_total_limit = 2
+                self._has_raised_limit = True
 
     on_epoch_end = on_step_end
 
@@ -62,5 +67,8 @@ class _SigtermSave(TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         end_shielding()
         self._saved_step = None
+        if self._has_raised_limit:
+            args.save_total_limit = 1
+            self._has_raised_limit = False
         self._replaced.jit_manager.is_checkpoint_requested = False
         self._replaced.on_train_end(args, state, control, **kwargs)

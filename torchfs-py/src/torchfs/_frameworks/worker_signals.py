@@ -1,6 +1,6 @@
-"""Keeps the workers of loaders alive for the save at SIGTERM, which torchrun and schedulers send to all processes of a job.
+"""Protects the save at SIGTERM from the death of a loader's workers. torchrun and schedulers signal all processes of a job.
 
-Such a worker has SIGTERM blocked from its start. It ends when its parent sends that signal, or has died.
+A shielded worker has SIGTERM blocked from its start. It ends when its parent sends that signal, or has died.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ import multiprocessing
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, partial, wraps
 from multiprocessing.context import SpawnProcess
 from multiprocessing.process import BaseProcess
@@ -30,6 +31,24 @@ def begin_shielding() -> None:
 def end_shielding() -> None:
     global _is_shielding
     _is_shielding = False
+
+
+@contextmanager
+def delaying_worker_errors() -> Iterator[None]:
+    """When a worker has died, PyTorch's handler of SIGCHLD raises in whatever code runs. This calls it after the block."""
+    handler = signal.getsignal(signal.SIGCHLD) if hasattr(signal, "SIGCHLD") else None
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    received: list[int] = []
+    try:
+        signal.signal(signal.SIGCHLD, lambda number, _: received.append(number))
+        yield
+    finally:
+        signal.signal(signal.SIGCHLD, handler)
+        if received:
+            handler(signal.SIGCHLD, None)
 
 
 @cache
