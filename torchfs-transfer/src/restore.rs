@@ -1,4 +1,5 @@
-//! [`restore_snapshot`]: a sync from a snapshot that trusts no modification time, reads no data, and deletes what the snapshot lacks.
+//! [`restore_snapshot`]: a sync from a snapshot that trusts no modification time, and deletes what the snapshot lacks.
+//! It reads only files that enter a scope.
 
 use crate::compact::check_moves_allowed;
 use crate::options::{Progress, TreeOptions};

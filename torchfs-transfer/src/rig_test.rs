@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::meta::{Attr, FileKind, Timestamp};
+use std::time::Duration;
+use torchfs_core::meta::{Attr, ExtendedOp, FileKind, Timestamp};
+use torchfs_core::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 use torchfs_core::shard::fault::{Fault, FaultyStore};
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
 use torchfs_core::{Client, ClientBuilder, InodeId, NodeId, Version};
@@ -194,4 +196,12 @@ pub async fn overwrite(client: &Client, path: &str, content: &'static str) {
     let file = client.create(path).await.unwrap();
     file.write_at(0, content.into()).await.unwrap();
     file.close().await.unwrap();
+}
+
+/// Creates a token that may read a directory. It separates no files.
+pub async fn create_scope(client: &Client, path: &str) {
+    let scope = vec![ScopeDirectory::readable(client.stat(path).await.expect("is there").ino, path.to_owned())];
+    let (token, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::ZERO);
+    let create = ExtendedOp::CreateToken(token, TokenDescription::new(None, scope));
+    client.meta().apply_for_done(create.into()).await.expect("creates");
 }

@@ -1,12 +1,13 @@
 //! Tests of comparisons and restorations of snapshots, and of copies around them, over in-memory stores.
 
-use crate::rig_test::{TransferRig, bytes, exact, overwrite};
+use crate::rig_test::{TransferRig, bytes, create_scope, exact, overwrite};
 use crate::sharing::{shared_file, shared_range};
 use crate::{CompactOptions, Progress, RestoreOptions, SyncOptions, SyncReport};
 use crate::{choose_restore_target, compact_tree, copy_tree, diff_trees, restore_snapshot};
 use crate::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_within_cluster};
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_core::client::UploadOptions;
 use torchfs_core::meta::{AttrChange, Quota, SetTime, Timestamp, XattrMode, XattrName};
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ErrorKind, RemotePath};
@@ -248,6 +249,27 @@ async fn a_restoration_reads_no_data() {
     rig.reads();
     let report = restore(&rig.client, "/data@v1", "/data", false).await;
     assert_eq!((rig.reads(), report.copied.files, report.unchanged), (0, 2, 1));
+}
+
+#[tokio::test]
+async fn a_repeated_restoration_copies_no_file_into_a_scope() {
+    let client = &TransferRig::new().await.client;
+    client.mkdir_all("/data/team").await.unwrap();
+    let files = ["/data/secret", "/data/team/a", "/data/team/b"].map(|path| (path.into(), "old".into()));
+    assert!(client.write_files(files.to_vec(), UploadOptions::default()).await.iter().all(Result::is_ok));
+    set_time(client, "/data/team/b", TIME).await;
+    client.create_snapshot("/data", "v1").await.unwrap();
+    create_scope(client, "/data/team").await;
+    client.unlink("/data/team/a").await.unwrap();
+    write_all(client, &[("/data/team/b", "new")]).await;
+
+    for expected in [(2, 1), (0, 3)] {
+        for is_dry_run in [true, false] {
+            let report = restore(client, "/data@v1", "/data", is_dry_run).await;
+            assert_eq!((report.copied.files, report.unchanged), expected);
+        }
+    }
+    assert_eq!(client.read_file("/data/team/b").await.unwrap(), "old");
 }
 
 #[tokio::test]

@@ -35,10 +35,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use torchfs_core::archive::{archive_file, format};
-use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name};
 use torchfs_core::text::printable;
-use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, IoContext, Result};
 use windows::WindowBudget;
 
 /// Archives that are read at a time. The headers of one archive can only be found one after the other.
@@ -88,11 +87,12 @@ fn unpack_boxed<'a>(
             true => directory_names(archives)?,
             false => vec![Vec::new(); archives.len()],
         };
-        let profile = target_profile(client, target).await?;
+        let nearest = nearest_directory(client, target).await?;
+        let (profile, _) = client.namespace().profile(nearest).await?;
         let sizes: Vec<_> = archives.iter().map(|archive| size_of_archive(client, archive)).collect();
         let sizes: Vec<u64> = stream::iter(sizes).buffered(LOOKUPS_AT_ONCE).try_collect().await?;
         options.progress.bytes_total.fetch_add(sizes.iter().sum(), Relaxed);
-        let mut extraction = Extraction::new(client, target, profile, &options);
+        let mut extraction = Extraction::new(client, target, nearest, profile, &options);
         let windows = WindowBudget::of_process();
         let mut waiting = archives.iter().zip(directories);
         let mut readers = VecDeque::new();
@@ -147,11 +147,11 @@ fn directory_names(archives: &[ArchiveSource]) -> Result<Vec<Vec<u8>>> {
     archives.iter().map(name_of).collect()
 }
 
-/// The erasure code that the target has, or will inherit.
-async fn target_profile(client: &Client, mut path: &[u8]) -> Result<Profile> {
+/// The target, or the nearest directory above it that exists. The target inherits its erasure code and its readers.
+async fn nearest_directory(client: &Client, mut path: &[u8]) -> Result<InodeId> {
     loop {
         match client.stat(if path.is_empty() { b"/" } else { path }).await {
-            Ok(attr) if attr.kind == FileKind::Directory => return Ok(client.namespace().profile(attr.ino).await?.0),
+            Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr.ino),
             Ok(_) => {
                 let message = format!("{}: exists and is not a directory", printable(path));
                 return Err(Error::new(ErrorKind::NotDirectory, message));

@@ -174,8 +174,8 @@ Examples:
   torchfs cp /model.ckpt@1207 /old.ckpt          one of `torchfs versions`
 
 A copy shares the stored data of its source, so it moves no data and takes no space on storage nodes, unless its \
-directory has an erasure code with more parity. It is a file of its own: changing or removing one does not affect the \
-other. Lazily imported files are fetched from their origin first.
+directory has an erasure code with more parity, or a token can read the copy and not the source. It is a file of its \
+own: changing or removing one does not affect the other. Lazily imported files are fetched from their origin first.
 
 Each file appears atomically, and is one version of its source. Existing files are replaced, and directories \
 merged. With -r, symbolic links are copied as links. Copies keep modification times; permissions of new files follow \

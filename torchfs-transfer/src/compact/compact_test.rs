@@ -1,12 +1,11 @@
 //! Compaction keeps content, and frees what it reports.
 
 use super::*;
-use crate::rig_test::overwrite;
+use crate::rig_test::{create_scope, overwrite};
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::OpenOptions;
-use torchfs_core::meta::{AttrChange, ExtendedOp, SetTime};
-use torchfs_core::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
+use torchfs_core::meta::{AttrChange, SetTime};
 use torchfs_core::shard::ShardStores;
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
@@ -61,10 +60,7 @@ async fn files_of_different_scopes_share_no_stripe() {
         }
     }
     for path in ["/a", "/b"] {
-        let scope = vec![ScopeDirectory::readable(client.stat(path).await.expect("is there").ino, path.to_owned())];
-        let (token, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::ZERO);
-        let create = ExtendedOp::CreateToken(token, TokenDescription::new(None, scope));
-        client.meta().apply_for_done(create.into()).await.expect("creates");
+        create_scope(&client, path).await;
     }
     let report = compact_tree(&client, "/", CompactOptions::default(), &Progress::default()).await;
     assert_eq!(report.expect("compacts").moved, 40);

@@ -42,7 +42,8 @@ const SUBDIRECTORIES_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 /// What one walk through the source does with the target.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncPass {
-    /// Files are equal only if they share their stored bytes, so none is read.
+    /// Files are equal only if they share their stored bytes, so none is read. The exception is a file that enters a
+    /// scope, because its copy would not share them either.
     pub is_restore: bool,
     /// Nothing is copied, and what the source lacks is removed. A restoration also removes what it will replace.
     pub is_removal: bool,
@@ -208,7 +209,7 @@ impl<'a> ClusterTarget<'a> {
         let target = there.iter().map(|(entry, xattrs)| listed(entry, xattrs.as_ref()));
         let mut target = target.collect::<Result<Vec<ListedEntry>>>()?;
         if self.pass.is_restore || (self.options.is_checksum && !self.pass.is_removal) {
-            compare_content(self.client, self.pass, &entries, &source, &there, &mut target).await;
+            compare_content(self.client, self.pass, &entries, &source, &there, &mut target).await?;
         }
         let plan = self.planner.plan(&source, &target)?;
         let (mut changes, mut outdated) = (Vec::new(), Vec::new());
@@ -461,32 +462,50 @@ async fn compare_content(
     source: &[ListedEntry],
     there: &[EntryWithXattrs],
     target: &mut [ListedEntry],
-) {
-    let (mut pairs, mut places) = (Vec::new(), Vec::new());
+) -> Result<()> {
+    let mut candidates = Vec::new();
     for (entry, listed) in entries.iter().zip(source) {
         if let Ok(at) = target.binary_search_by(|there| there.name.cmp(&listed.name))
             && let (Some(size), true) = (listed.size, listed.size == target[at].size)
         {
-            let other = match &entry.what {
-                EntryContent::Shared(content) if has_extents_of(&there[at].0, content) => {
-                    target[at].has_source_content = Some(true);
-                    continue;
-                }
-                EntryContent::Shared(content) if pass.is_restore && are_listed_whole(&there[at].0, content) => {
-                    target[at].has_source_content = Some(false);
-                    continue;
-                }
-                EntryContent::Shared(content) if pass.is_restore => ComparedFile::Unread(content.ino),
-                EntryContent::Shared(content) => ComparedFile::InCluster(content.ino),
-                _ => ComparedFile::Local(entry.path.clone()),
-            };
-            pairs.push(FilePair { other, ino: there[at].0.attr.ino, size });
-            places.push(at);
+            if matches!(&entry.what, EntryContent::Shared(content) if has_extents_of(&there[at].0, content)) {
+                target[at].has_source_content = Some(true);
+            } else {
+                candidates.push((entry, at, size));
+            }
         }
+    }
+
+    let mut moves = Vec::new();
+    for (entry, at, _) in candidates.iter().filter(|_| pass.is_restore) {
+        if let EntryContent::Shared(content) = &entry.what {
+            moves.push((content.ino, there[*at].0.attr.ino));
+        }
+    }
+    let are_wider = client.meta().widens_access(&moves).await?;
+    let exposed: HashSet<_> = moves.into_iter().zip(are_wider).filter_map(|(it, is)| is.then_some(it)).collect();
+
+    let (mut pairs, mut places) = (Vec::new(), Vec::new());
+    for (entry, at, size) in candidates {
+        let file = &there[at].0;
+        let other = match &entry.what {
+            EntryContent::Shared(content) if !pass.is_restore || exposed.contains(&(content.ino, file.attr.ino)) => {
+                ComparedFile::InCluster(content.ino)
+            }
+            EntryContent::Shared(content) if are_listed_whole(file, content) => {
+                target[at].has_source_content = Some(false);
+                continue;
+            }
+            EntryContent::Shared(content) => ComparedFile::Unread(content.ino),
+            _ => ComparedFile::Local(entry.path.clone()),
+        };
+        pairs.push(FilePair { other, ino: file.attr.ino, size });
+        places.push(at);
     }
     for (at, is_same) in places.into_iter().zip(have_same_content(client, pairs).await) {
         target[at].has_source_content = Some(is_same);
     }
+    Ok(())
 }
 
 /// Whether a file that was listed with its extents shares all bytes of another one with its length.

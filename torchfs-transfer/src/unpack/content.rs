@@ -31,6 +31,14 @@ impl MemberExtents {
         MemberExtents { content, ..MemberExtents::default() }
     }
 
+    /// The bytes that a separation from the archive stores again.
+    pub fn bytes_in_partial_stripes(&self) -> u64 {
+        let WrittenContent { extents, stripes } = &self.content;
+        let lengths: BTreeMap<_, _> = stripes.iter().map(|stripe| (stripe.id, stripe.shape.data_bytes)).collect();
+        let partial = extents.iter().filter(|extent| lengths.get(&extent.stripe) != Some(&extent.len));
+        partial.map(|extent| u64::from(extent.len)).sum()
+    }
+
     /// Whether a file consists of the same bytes of the same stripes.
     pub fn are_those_of(&self, file: &FileContent) -> bool {
         let extents = file.range(0..file.attr().size).ok().and_then(|all| all.shared_extents(0));

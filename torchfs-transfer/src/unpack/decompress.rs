@@ -8,7 +8,7 @@ pub mod source;
 use super::options::UnpackOptions;
 use super::report::{UnpackProblem, UnpackReport};
 use super::windows::WindowBudget;
-use super::{ends_all, target_profile};
+use super::{ends_all, nearest_directory};
 use crate::tasks::joined;
 use futures::future::BoxFuture;
 use listing::InputListing;
@@ -63,7 +63,7 @@ fn decompress_boxed<'a>(
     options: Arc<UnpackOptions>,
 ) -> BoxFuture<'a, Result<UnpackReport>> {
     Box::pin(async move {
-        target_profile(client, target.bytes()).await?;
+        nearest_directory(client, target.bytes()).await?;
         let mut listing = InputListing::new(options.clone());
         for source in sources {
             listing = Box::pin(listing.with(client, source, &target)).await.context(|| source)?;

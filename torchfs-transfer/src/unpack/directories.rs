@@ -1,7 +1,7 @@
 //! [`DirectoryTable`]: the directories that members are in. Each is found by one name in its parent, and only if it is a
 //! directory itself. So no symbolic link leads a member out of the target.
 
-use super::member::{Member, split};
+use super::member::{Member, split, with_parents};
 use crate::op_queue::is_of_the_cluster;
 use crate::scratch::{ScratchList, ScratchTable, TableMark};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -146,6 +146,16 @@ impl<'a> DirectoryTable<'a> {
     pub fn get(&self, path: &[u8]) -> Result<FoundDirectory> {
         let unknown = || Error::new(ErrorKind::NotFound, format!("there is no directory '{}'", printable(path)));
         self.found.get(path)?.ok_or_else(|| self.failed.get(path).cloned().unwrap_or_else(unknown))
+    }
+
+    /// The nearest directory at or above a path that exists. `None` in a dry run, if the target does not.
+    pub fn nearest(&self, path: &[u8]) -> Result<Option<InodeId>> {
+        for directory in with_parents(path) {
+            if let Some(ino) = self.get(directory)?.ino {
+                return Ok(Some(ino));
+            }
+        }
+        Ok(None)
     }
 
     pub fn contains(&self, path: &[u8]) -> Result<bool> {

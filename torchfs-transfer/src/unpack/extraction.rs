@@ -40,6 +40,8 @@ pub struct Extraction<'a> {
     /// The codes of the directories that have got files.
     profiles: ScratchTable<InodeId, Profile>,
     directories: DirectoryTable<'a>,
+    /// The target, or the nearest directory above it that existed before the run.
+    nearest: InodeId,
     /// The files and links so far, by their path.
     unpacked: ScratchTable<[u8], UnpackedMember>,
     archive: usize,
@@ -68,14 +70,22 @@ struct MemberPlace {
     earlier: Option<UnpackedMember>,
     /// The file of a hard link.
     linked: Option<InodeId>,
+    /// Whether a token can read the directory and not the stored archive. Only set for a similar file, and in a dry run.
+    enters_scope: bool,
 }
 
 impl<'a> Extraction<'a> {
-    pub fn new(client: &'a Client, target: &'a [u8], profile: Profile, options: &'a UnpackOptions) -> Self {
+    pub fn new(
+        client: &'a Client,
+        target: &'a [u8],
+        nearest: InodeId,
+        profile: Profile,
+        options: &'a UnpackOptions,
+    ) -> Self {
         let writer = ContentWriter { client, profile, is_dry_run: options.is_dry_run };
         let directories = DirectoryTable::new(client, target, options.is_dry_run);
         let (unpacked, archive, report, profiles) = Default::default();
-        Extraction { client, options, writer, directories, unpacked, archive, report, profiles }
+        Extraction { client, options, writer, directories, nearest, unpacked, archive, report, profiles }
     }
 
     pub fn begin_archive(&mut self, archive: usize) {
@@ -141,7 +151,8 @@ impl<'a> Extraction<'a> {
 
     /// Creates files and links with different names.
     async fn create(&mut self, members: Vec<Member>) -> Result<()> {
-        let (mut members, places) = self.find_places(members).await?;
+        let (mut members, mut places) = self.find_places(members).await?;
+        self.find_scopes(&members, &mut places).await?;
         self.check_room(&members, &places).await?;
         self.share_equal_content(&mut members, &places).await?;
         let contents = members.iter_mut().zip(&places).map(|(member, place)| {
@@ -170,10 +181,11 @@ impl<'a> Extraction<'a> {
                 created.push((member, written_bytes));
             } else {
                 self.report.planned.push(path_buf(&member.path));
+                self.report.written_bytes += if place.enters_scope { stored.bytes_in_partial_stripes() } else { 0 };
                 self.count_created(&member, written_bytes, occupant(&place))?;
             }
         }
-        self.separate(&mut entries, &created).await?;
+        self.report.written_bytes += self.separate(&mut entries, &created).await?;
         let results = create_all(self.client, entries).await?;
         let mut ended = Ok(());
         for ((member, written_bytes), result) in created.into_iter().zip(results) {
@@ -187,7 +199,8 @@ impl<'a> Extraction<'a> {
     }
 
     /// Keeps the other bytes of an archive, and the neighbours of a linked file, out of the scopes that members enter.
-    async fn separate(&self, entries: &mut [EntryCreation], members: &[(Member, u64)]) -> Result<()> {
+    /// Returns the bytes that it has written.
+    async fn separate(&self, entries: &mut [EntryCreation], members: &[(Member, u64)]) -> Result<u64> {
         let mut links = Vec::new();
         let mut copies = Vec::new();
         for (entry, (member, _)) in entries.iter_mut().zip(members) {
@@ -202,16 +215,39 @@ impl<'a> Extraction<'a> {
                 _ => {}
             }
         }
-        self.client.separate_copies(copies).await?;
-        self.client.separate_for(&links).await
+        Ok(self.client.separate_copies(copies).await? + self.client.separate_for(&links).await?)
     }
 
-    /// A member of a stored archive is read only if an earlier archive has its name. If their bytes are equal, it gets the
-    /// extents of that file.
+    /// Sets [`MemberPlace::enters_scope`].
+    async fn find_scopes(&self, members: &[Member], places: &mut [MemberPlace]) -> Result<()> {
+        let mut by_move = BTreeMap::<_, Vec<&mut MemberPlace>>::new();
+        for (member, place) in members.iter().zip(places) {
+            if let Some(archive) = member.shared_with
+                && (place.similar_file.is_some() || self.options.is_dry_run)
+            {
+                let directory = self.directories.nearest(split(&member.path).0)?.unwrap_or(self.nearest);
+                by_move.entry((archive, directory)).or_default().push(place);
+            }
+        }
+
+        let moves: Vec<_> = by_move.keys().copied().collect();
+        let are_wider = self.client.meta().widens_access(&moves).await?;
+        for (places, is_wider) in by_move.into_values().zip(are_wider) {
+            for place in places {
+                place.enters_scope = is_wider;
+            }
+        }
+        Ok(())
+    }
+
+    /// A member of a stored archive is read only if an earlier archive has its name, or if it enters a scope, where no
+    /// file shares all its bytes. If it equals the existing file, it gets the extents of that file.
     async fn share_equal_content(&self, members: &mut [Member], places: &[MemberPlace]) -> Result<()> {
         let mut comparisons = Vec::new();
-        for (member, place) in members.iter_mut().zip(places).filter(|(_, place)| place.earlier.is_some()) {
-            if let (MemberContent::Stored(content), Some(file)) = (&mut member.content, &place.similar_file) {
+        for (member, place) in members.iter_mut().zip(places) {
+            if let (MemberContent::Stored(content), Some(file)) = (&mut member.content, &place.similar_file)
+                && (place.earlier.is_some() || place.enters_scope)
+            {
                 comparisons.push(self.writer.share_if_equal(content, file).boxed());
             }
         }

@@ -25,12 +25,12 @@ pub struct SharedCopy<'a> {
 
 impl Client {
     /// Gives the copies that have more readers than their sources new stripes in place of those with other bytes. The client
-    /// must be one [for this upload](Client::for_upload).
+    /// must be one [for this upload](Client::for_upload). Returns the bytes that it has stored again.
     ///
     /// # Errors
     /// Errors of the cluster.
     #[doc(hidden)]
-    pub fn separate_copies<'a>(&'a self, copies: Vec<SharedCopy<'a>>) -> BoxFuture<'a, Result<()>> {
+    pub fn separate_copies<'a>(&'a self, copies: Vec<SharedCopy<'a>>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let mut moves = Vec::new();
             for copy in &copies {
@@ -49,15 +49,16 @@ impl Client {
             for (copy, border) in exposed.into_iter().zip(borders) {
                 groups.entry(border).or_default().push(copy);
             }
+            let mut written_bytes = 0;
             for group in groups.values_mut() {
-                self.trim_copies(group).await?;
+                written_bytes += self.trim_copies(group).await?;
             }
-            Ok(())
+            Ok(written_bytes)
         })
     }
 
     /// The copies have the same readers.
-    async fn trim_copies(&self, copies: &mut [SharedCopy<'_>]) -> Result<()> {
+    async fn trim_copies(&self, copies: &mut [SharedCopy<'_>]) -> Result<u64> {
         let mut uses = StripeUses::default();
         for (number, copy) in copies.iter().enumerate() {
             let records: BTreeMap<_, _> = copy.stripes.iter().map(|stripe| (stripe.id, stripe)).collect();
@@ -67,6 +68,7 @@ impl Client {
         }
 
         let mixed = uses.into_mixed(self.stripes()).await?;
+        let mut written_bytes = 0;
         for some in mixed.chunks(TRIMS_AT_ONCE) {
             let mut writes = Vec::new();
             for used in some {
@@ -78,9 +80,10 @@ impl Client {
                 // Metadata refuses a copy with a deleted stripe.
                 let Some(trimmed) = trimmed else { continue };
                 used.users().into_iter().for_each(|user| copies[user as usize].relocate(&trimmed));
+                written_bytes += used.used_bytes();
             }
         }
-        Ok(())
+        Ok(written_bytes)
     }
 }
 

@@ -7,6 +7,7 @@ use crate::meta::{MetaOp, Name, RenameMode};
 use crate::progress::Progress;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A name that an operation adds to a directory.
 struct AddedName<'a> {
@@ -18,11 +19,12 @@ struct AddedName<'a> {
 
 impl Client {
     /// Call this before the operations are sent. It does nothing unless one of them gives an inode a new reader.
+    /// Returns the bytes that it has stored again.
     ///
     /// # Errors
     /// Errors of the cluster.
     #[doc(hidden)]
-    pub fn separate_for<'a>(&'a self, ops: &'a [MetaOp]) -> BoxFuture<'a, Result<()>> {
+    pub fn separate_for<'a>(&'a self, ops: &'a [MetaOp]) -> BoxFuture<'a, Result<u64>> {
         self.home().boxed(async move {
             let added: Vec<AddedName<'_>> = ops.iter().flat_map(added_names).collect();
             let moves: Vec<_> = added.iter().map(|name| (name.source, name.directory)).collect();
@@ -39,11 +41,12 @@ impl Client {
                     exposed.entry(name.directory).or_default().push(ino);
                 }
             }
+            let progress = Progress::default();
             for inodes in exposed.into_values() {
-                let separated = self.separate_trees(inodes, &Progress::default()).await;
+                let separated = self.separate_trees(inodes, &progress).await;
                 separated.context(|| "give the files their own stripes, because they enter the scope of a token")?;
             }
-            Ok(())
+            Ok(progress.bytes.load(Relaxed))
         })
     }
 }

@@ -1,10 +1,10 @@
 //! Members that share the stripes of their archive.
 
 use super::UnpackRig;
-use crate::rig_test::overwrite;
+use crate::rig_test::{create_scope, overwrite};
 use crate::unpack::group::MemberSender;
 use crate::unpack::reader;
-use crate::{CompactOptions, Progress, UnpackOptions, compact_if_due, compact_tree};
+use crate::{CompactOptions, Progress, UnpackOptions, UnpackReport, compact_if_due, compact_tree};
 use std::time::{Duration, SystemTime};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::MetaOp;
@@ -58,6 +58,31 @@ async fn compaction_moves_members_only_when_their_archive_is_gone() {
     assert_eq!(compact().await.moved, 2000);
     assert!(rig.stored_bytes().await * 10 < stored_bytes);
     rig.assert_equal("/t/7", "expected").await;
+}
+
+#[tokio::test]
+async fn members_that_enter_a_scope_are_counted_as_written_and_stay_in_a_second_run() {
+    let rig = UnpackRig::new().await;
+    rig.write_files([1000, 20, 300]);
+    rig.shell(PACK);
+    rig.rig.client.mkdir("/team").await.unwrap();
+    create_scope(&rig.rig.client, "/team").await;
+    let archive = [rig.stored("a.tar").await];
+    let dry_run = UnpackOptions { is_dry_run: true, ..Default::default() };
+    let counts = |report: UnpackReport| (report.files, report.unchanged, report.replaced, report.written_bytes);
+
+    for (target, written_bytes) in [("/team/new/t", 1320), ("/outside", 0)] {
+        for expected in [(3, 0, 0, written_bytes), (0, 3, 0, 0)] {
+            let planned = counts(rig.unpack_with(&archive, target, dry_run.clone()).await);
+            assert_eq!([planned, counts(rig.unpack(&archive, target).await)], [expected; 2], "{target}");
+        }
+    }
+
+    // Other content with the same size and time.
+    rig.shell("head -c 20 /dev/zero > other; touch -r expected/00001 other");
+    rig.rig.put(&rig.path("other"), "/team/new/t/00001").await;
+    assert_eq!(counts(rig.unpack(&archive, "/team/new/t").await), (1, 2, 1, 20));
+    rig.assert_equal("/team/new/t", "expected").await;
 }
 
 #[tokio::test]
