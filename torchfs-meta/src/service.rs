@@ -399,6 +399,7 @@ impl MetadataServer {
         let moved = |op: &MetaOp| if let MetaOp::MoveShard { shard, .. } = op { Some(*shard) } else { None };
         let moves: Vec<ShardId> = command.op.ops().iter().filter_map(moved).collect();
         let commits_queue = recalls::commits_queue(&command.op);
+        let creates_scope = state::creates_scope(&command.op);
         let revoked = command.op.ops().iter().find_map(|op| match op {
             MetaOp::Security(SecurityOp::RevokeToken(token)) => Some(*token),
             _ => None,
@@ -425,6 +426,10 @@ impl MetadataServer {
             // The holder relies on its cache, so it must have seen what others have changed before.
             let number = self.state.feed().last_change_by_others(client, position.index);
             self.leases.seen_by_all(number).await;
+        }
+        if creates_scope {
+            self.leases.leads(position.term);
+            self.leases.seen_by_all(self.state.feed().last_change()).await;
         }
         Ok(match reply {
             ExtendedResponse::Base(reply) if is_lock => ExtendedResponse::Base(reply.for_client(client)),

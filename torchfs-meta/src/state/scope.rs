@@ -8,7 +8,7 @@ use super::scope_cache::{Right, ScopeCache};
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::{charges, frozen, inode, keys, version};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{FileKind, Name};
+use torchfs_protocol::meta::{ExtendedOp, FileKind, MetaOp, MetaRequest, Name};
 use torchfs_protocol::security::{TokenDescription, TokenId, TokenRecord};
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -53,6 +53,12 @@ pub(super) fn all(tx: &Tx<'_>) -> TxResult<Vec<ScopeCache>> {
         }
     }
     Ok(found)
+}
+
+/// Whether a request creates a token with a scope. Its answer waits until all clients with a lease have seen it.
+pub(crate) fn creates_scope(request: &MetaRequest) -> bool {
+    let mut ops = request.ops().iter().filter_map(MetaOp::extended);
+    ops.any(|op| matches!(op, ExtendedOp::CreateToken(_, description) if !description.scope.is_empty()))
 }
 
 /// Marks the directories of a scope that no longer exist.

@@ -4,8 +4,8 @@
 
 use super::{
     BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_from, are_entries_counted, are_stripes_counted,
-    changes, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query, query_extended,
-    run_snapshot_work, totals,
+    changes, creates_scope, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query,
+    query_extended, run_snapshot_work, totals,
 };
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
@@ -271,6 +271,9 @@ impl MetaStore for StandaloneMetaStore {
         }
         if RecallWaits::delegates(&command.op) {
             self.leases.seen_by_all(self.feed.last_change_by_others(client, number)).await;
+        }
+        if creates_scope(&command.op) {
+            self.leases.seen_by_all(self.feed.last_change()).await;
         }
         Ok(response)
     }

@@ -6,6 +6,8 @@
 
 mod copies;
 mod names;
+#[cfg(test)]
+mod separation_test;
 mod stored;
 mod stripe_uses;
 mod trimmed_stripe;
@@ -29,6 +31,11 @@ impl Client {
         Box::pin(async move {
             if moves.is_empty() {
                 return Ok(Vec::new());
+            }
+            if let Some(queue) = self.queue()
+                && !queue.may_have_scopes().await?
+            {
+                return Ok(vec![false; moves.len()]);
             }
             // The change that follows reports a refusal, if that concerns it.
             drop(self.drain_queue().await);

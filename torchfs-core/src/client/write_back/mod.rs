@@ -15,6 +15,7 @@ mod job;
 mod predict;
 mod progress;
 mod reach;
+mod readers;
 mod refusal;
 mod relocation;
 mod replay;
@@ -284,6 +285,7 @@ impl SessionLayer for ChangeQueue {
 
     fn watched(&self, changes: &WatchAnswer) {
         let mut state = self.state.lock();
+        self.forget_readers(&mut state, changes);
         let others = changes.changed.iter().flatten().filter(|changed| changed.by.client != self.session.client());
         let has = |ino| others.clone().any(|changed| changed.what.contains(&ChangedObject::Inode(ino)));
         let (is_unknown, is_recalled) = (changes.changed.is_none(), has(state.delegation.notice));

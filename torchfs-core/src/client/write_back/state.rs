@@ -199,6 +199,17 @@ impl Grant {
     }
 }
 
+/// Whether the cluster has tokens with a scope.
+#[derive(Debug, Default)]
+pub(super) struct ScopeKnowledge {
+    /// The number of the last change that it reflects.
+    pub seen: Option<u64>,
+    /// Rises when tokens may have changed. An answer counts only if it has not risen since the request.
+    pub generation: u64,
+    /// `None` until metadata is asked.
+    pub may_have_scopes: Option<bool>,
+}
+
 /// Where the client need not ask for a delegation.
 #[derive(Debug, Default)]
 pub(super) struct Denials {
@@ -304,6 +315,7 @@ pub(super) struct QueueState {
     /// When to return a delegation that metadata may have although the client has no grant.
     pub owed_return: Option<Instant>,
     pub denials: Denials,
+    pub scopes: ScopeKnowledge,
     /// By the order of their beginning.
     pub direct: BTreeMap<u64, DirectRequest>,
     /// The oldest first.
@@ -327,6 +339,7 @@ impl QueueState {
             grant: None,
             owed_return: None,
             denials,
+            scopes: ScopeKnowledge::default(),
             direct,
             refusals,
             refusals_added: 0,
