@@ -3,7 +3,7 @@
 use crate::ids::FileKey;
 use crate::integrity::FileHash;
 use crate::layout::{Profile, Stripe};
-use crate::meta::OriginObjectId;
+use crate::meta::{OriginObject, OriginObjectId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(crate) enum Location {
 }
 
 /// A part of a lazy file lies between two multiples of this: a full stripe of the default erasure code.
-pub const ORIGIN_PART_BYTES: u64 = 16 << 20;
+pub const ORIGIN_PART_BYTES: u64 = OriginObject::PART_BYTES;
 
 /// The bytes of a lazy file that are fetched and stored together.
 #[derive(Clone, Debug)]

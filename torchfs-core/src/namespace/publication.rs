@@ -6,11 +6,12 @@ use super::Namespace;
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
 use crate::meta::publish::{
-    ExpectedEntry, FilePublication, PublishOp, PublishedContent, RECEIPT_ATTRIBUTE, STAGING_PREFIX,
+    ExpectedEntry, FilePublication, PublishOp, PublishedContent, RECEIPT_ATTRIBUTE, REVERTED_ATTRIBUTE, STAGING_PREFIX,
     is_content_attribute,
 };
 use crate::meta::{
-    AddedOp, Attr, ContentChange, FORMAT_LEVEL_0_5, IfExists, MetaOp, Name, NewKind, OpReply, XattrMode, XattrName,
+    AddedOp, Attr, ContentChange, FORMAT_LEVEL_0_5, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrMode,
+    XattrName,
 };
 use futures::future::BoxFuture;
 
@@ -47,7 +48,12 @@ pub fn as_publication(op: &MetaOp) -> Option<Box<FilePublication>> {
         IfExists::Fail => ExpectedEntry::Nothing,
         IfExists::Keep => return None,
     };
-    let attributes = Vec::from_iter(attribute);
+    let mut attributes = Vec::from_iter(attribute);
+    let has_parts = matches!(&content, PublishedContent::Lazy(object) if object.size > OriginObject::PART_BYTES);
+    if has_parts && expected == ExpectedEntry::Anything {
+        // Once a part is stored, nothing else tells a replacement from a version that a write has made.
+        attributes.push((XattrName::new(REVERTED_ATTRIBUTE).expect("the name is valid"), Vec::new()));
+    }
     Some(Box::new(FilePublication {
         parent,
         name,

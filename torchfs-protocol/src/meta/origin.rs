@@ -112,6 +112,10 @@ pub struct OriginObject {
 }
 
 impl OriginObject {
+    /// A larger object is stored in parts, and its checksum is verified only with the last one.
+    #[doc(hidden)]
+    pub const PART_BYTES: u64 = 16 << 20;
+
     /// Creates a record without entity tag, version and time.
     #[must_use]
     pub fn new(origin: OriginId, key: impl Into<String>, size: u64) -> Self {

@@ -27,8 +27,8 @@ pub const CONTENT_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.";
 /// program takes one along to a copy that it may change.
 pub const DIGEST_ATTRIBUTE_PREFIX: &str = "user.torchfs.content.digest.";
 
-/// The content attribute of a lazy file that was reverted to its origin. Like the version 1, it shows
-/// that the file must have the checksum of its object.
+/// The content attribute of a large lazy file that was reverted to its origin, or has replaced other content. Like the
+/// version 1, it shows that the file must have the checksum of its object.
 pub const REVERTED_ATTRIBUTE: &str = "user.torchfs.content.digest.origin";
 
 /// The extended attribute that holds a [`PublicationReceipt`].
