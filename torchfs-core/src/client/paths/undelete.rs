@@ -130,8 +130,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound` if the version is no longer kept; `NotEmpty`, `IsDirectory` or `NotDirectory` if it cannot replace what
-    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero. `DataLoss` for a
-    /// lazy file whose object is gone.
+    /// has the name; `Exists` if that would be lost, because the retention of its directory is zero, or because the
+    /// version is lazy and its origin does not confirm the object. `DataLoss` for a lazy file whose object is gone.
     ///
     /// Also `NotFound`, `NoSpace`, `PermissionDenied` or `DataLoss` if a file of a directory stays deleted. All others
     /// are restored then.
@@ -158,13 +158,18 @@ impl Client {
             }
 
             let (parent, name) = self.entry(path).await?;
-            let may_replace = !self.namespace().retention(parent).await?.0.is_zero();
+            let obstacle = if tree.origins.has_given_up {
+                Some("is not replaced: the origin has not confirmed that it still has the lazy version")
+            } else if self.namespace().retention(parent).await?.0.is_zero() {
+                Some("would be lost: its directory keeps no replaced files")
+            } else {
+                None
+            };
+            let may_replace = obstacle.is_none();
             let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
             self.separate_for(std::slice::from_ref(&op)).await?;
-            self.namespace().apply(op).await.map_err(|error| match error.kind() {
-                ErrorKind::Exists => {
-                    Error::new(ErrorKind::Exists, "would be lost: its directory keeps no replaced files")
-                }
+            self.namespace().apply(op).await.map_err(|error| match obstacle {
+                Some(obstacle) if error.kind() == ErrorKind::Exists => Error::new(ErrorKind::Exists, obstacle),
                 _ => error,
             })?;
             tree.report.files.restored = 1;
