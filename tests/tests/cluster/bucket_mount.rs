@@ -9,10 +9,13 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use torchfs_local::{BucketOptions, LocalBucket};
+use torchfs_objects::checksum::{ChecksumAlgorithm, ObjectChecksum};
 use torchfs_objects::testing::{MockHub, MockResponse, MockServer, ProxyFault, TestProxy, TestServer};
 use torchfs_tests::{Cluster, Mount, Noise, binary, command, fuse_or_skip, mounts_below, run, wait_until};
 
@@ -442,6 +445,58 @@ fn a_rust_program_reads_without_a_cluster_and_objects_that_need_a_copy_are_refus
         let error = LocalBucket::take_over(&names, &listing_id, Default::default()).await.expect_err("has other names");
         assert_eq!(error.kind(), ErrorKind::Conflict);
     }));
+}
+
+/// An S3 server with the one object `key`. It sends a wrong first byte while `is_damaging`.
+fn damaging_server(content: Bytes, is_damaging: Arc<AtomicBool>) -> MockServer {
+    let algorithm = ChecksumAlgorithm::Crc32c;
+    let checksum = ObjectChecksum::new(algorithm, &algorithm.digest(&content)).value;
+    MockServer::start(move |request| {
+        if !request.target.starts_with("/bucket/key") {
+            let root = if request.target.contains("versions") { "ListVersionsResult" } else { "ListBucketResult" };
+            return MockResponse::new(200, format!("<{root}><IsTruncated>false</IsTruncated></{root}>"));
+        }
+        let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+        let Some((first, last)) = range else {
+            return MockResponse::new(200, content.clone()).header("etag", "e").header(&algorithm.header(), &checksum);
+        };
+
+        let offset = |text: &str| text.parse::<usize>().expect("a number");
+        let mut body = content[offset(first)..=offset(last)].to_vec();
+        if offset(first) == 0 && is_damaging.load(Ordering::Relaxed) {
+            body[0] ^= 1;
+        }
+        let range = format!("bytes {first}-{last}/{}", content.len());
+        MockResponse::new(206, body).header("content-range", range).header("etag", "e")
+    })
+}
+
+#[test]
+#[ignore = "long tier"]
+fn neither_the_kernel_nor_the_next_mount_serves_an_object_that_has_failed_its_checksum() {
+    if !fuse_or_skip() {
+        return;
+    }
+    let runtime = Runtime::new().expect("a runtime");
+    let _context = runtime.enter();
+    let content = Bytes::from(Noise::new(1).bytes(17 << 20));
+    let is_damaging = Arc::new(AtomicBool::new(true));
+    let server = damaging_server(content.clone(), is_damaging.clone());
+    let endpoint = format!("http://{}", server.address());
+    let args = ["--anonymous", "--region=us-east-1", "--endpoint", &endpoint];
+    let directory = tempfile::tempdir().expect("a directory");
+    let start = || Mount::start_url("s3://bucket/key", &directory.path().join("mnt"), &[], &args);
+
+    let mount = start();
+    assert!(fs::read(mount.join("key")).is_err());
+    is_damaging.store(false, Ordering::Relaxed);
+    let read_start = || fs::File::open(mount.join("key"))?.read_exact_at(&mut [0], 0);
+    wait_until("the damaged page is gone", || read_start().is_err());
+    mount.unmount();
+
+    let mount = start();
+    assert!(fs::read(mount.join("key")).expect("reads") == content);
+    mount.unmount();
 }
 
 /// A killed server keeps its locks and its port while one of its threads waits in the kernel.

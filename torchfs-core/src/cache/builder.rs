@@ -5,7 +5,7 @@ use super::index_file::IndexRecord;
 use super::instance_dir::machine_dir;
 use super::machine_cache::{MachineCache, SharedLimit};
 use super::store::{ContentStore, FileStore, PageStore};
-use super::{Cache, CacheLock, DiskHealth, warn_user};
+use super::{Cache, CacheLock, DamageMarks, DiskHealth, warn_user};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::policy::eviction::{EvictionKind, EvictionPolicy};
@@ -147,14 +147,16 @@ impl CacheBuilder {
     /// After an error of its directory that `is_tolerated`, the cache works without a disk.
     pub(crate) fn open_or_set_aside(mut self, is_tolerated: impl Fn(&Path, &Error) -> bool) -> Result<Cache> {
         let dir = self.lock.as_ref().map_or(&self.dir, |lock| &lock.dir).clone();
-        let (disk, records, machine) = match self.open_disk() {
+        let (disk, records, marks, machine) = match self.open_disk() {
             // A stopped process may hold the lock of a machine cache.
             Err(error) if is_tolerated(&dir, &error) || (self.is_shared && error.kind() == ErrorKind::Timeout) => {
-                (Disk::unopened(dir.clone(), DiskHealth::unusable(dir, &error)), Vec::new(), None)
+                let disk = Disk::unopened(dir.clone(), DiskHealth::unusable(dir, &error));
+                let marks = DamageMarks::unread(&self.dir, ClusterId(self.source_id), disk.health.clone());
+                (disk, Vec::new(), marks, None)
             }
             opened => opened?,
         };
-        let Some(machine) = machine else { return Ok(Cache::new(self, disk, records, Arc::new(FileStore))) };
+        let Some(machine) = machine else { return Ok(Cache::new(self, disk, records, marks, Arc::new(FileStore))) };
         if self.has_own_eviction {
             let name = self.eviction.name();
             warn_user(&format!("the eviction policy {name} does not apply to a shared cache: leave out `shared()`"));
@@ -162,19 +164,24 @@ impl CacheBuilder {
         }
         self.max_bytes = machine.limit_bytes();
         let store: Arc<dyn ContentStore> = Arc::new(PageStore(Arc::new(machine)));
-        Ok(Cache::new(self, disk, records, store))
+        Ok(Cache::new(self, disk, records, marks.shared(), store))
     }
 
-    fn open_disk(&mut self) -> Result<(Disk, Vec<IndexRecord>, Option<MachineCache>)> {
+    fn open_disk(&mut self) -> Result<(Disk, Vec<IndexRecord>, DamageMarks, Option<MachineCache>)> {
         let cluster = ClusterId(self.source_id);
-        let (disk, records) = match self.lock.take() {
+        let (disk, mut records) = match self.lock.take() {
             Some(lock) => Disk::open_locked(lock, cluster)?,
             None => Disk::open(&self.dir, cluster)?,
         };
+        let marks = DamageMarks::read(&self.dir, cluster, disk.health.clone())?;
+        for damaged in records.extract_if(.., |record| marks.is_inherited(record.key())) {
+            disk.remove(damaged.name);
+        }
+
         let limit =
             if self.has_limit { SharedLimit::Chosen(self.max_bytes) } else { SharedLimit::IfNew(self.max_bytes) };
         let join = || MachineCache::open(&machine_dir(&self.dir), cluster, limit, disk.health.clone());
         let machine = (self.is_shared && self.max_bytes > 0).then(join).transpose()?;
-        Ok((disk, records, machine))
+        Ok((disk, records, marks, machine))
     }
 }

@@ -7,6 +7,7 @@
 //! files/<2 hex>/<name>    content, byte for byte; sparse unless complete. Or a segment of several small files
 //! mounts/<number>/        the same again, for each further process that uses the directory at the same time
 //! mounts/shared/          the machine cache, if a process uses one
+//! mounts/damaged-<id>/    a mark for each version that has failed the checksum of its source
 //! ```
 //! After a restart, only files in the index are used. All others under `files` are deleted. Only a new index is synced:
 //! after a power cut, the checksums in the index show which content is intact. A damaged index is replaced by an empty

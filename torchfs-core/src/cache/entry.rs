@@ -560,6 +560,9 @@ impl Shared {
 
     /// As [`Shared::copy_from_peer`]. Blocks on the disk.
     pub(super) fn read_from_peer(self: &Arc<Self>, file: DataFile, range: Range<u64>) -> Option<Bytes> {
+        if self.marks.is_inherited(file.key) {
+            return None;
+        }
         if self.store.has_other_writers() {
             let data = self.store.read(self, file, &range, DiskWait::Blocking)?;
             self.counters.sibling_bytes.add(data.len() as u64);
@@ -568,7 +571,7 @@ impl Shared {
         let DataFile { key, bytes: len } = file;
         // Only whole chunks have checksums.
         let chunks = widen(&range, CHUNK_BYTES, len);
-        let data = self.peers.read(key, len, &chunks)?;
+        let data = self.peers.read(key, len, &chunks).filter(|_| !self.marks.exists(key))?;
         let wanted = (range.start - chunks.start) as usize..(range.end - chunks.start) as usize;
         let data = if chunks == range { data } else { Bytes::copy_from_slice(&data[wanted]) };
         self.counters.sibling_bytes.add(data.len() as u64);

@@ -3,6 +3,7 @@
 
 use super::index_file::StoredIndex;
 use crate::error::{Error, ErrorKind, IoContext, Result};
+use crate::ids::ClusterId;
 use crate::private_dir::{foreign_entry, list, make_private, restrict};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -56,6 +57,11 @@ pub(crate) fn instance_dirs(root: &Path) -> Vec<PathBuf> {
 /// The directory of the machine cache. Earlier releases would refuse a new name in the root.
 pub(super) fn machine_dir(root: &Path) -> PathBuf {
     root.join("mounts").join("shared")
+}
+
+/// The directory of the [`DamageMarks`](super::DamageMarks) of a cluster.
+pub(super) fn damage_dir(root: &Path, cluster: ClusterId) -> PathBuf {
+    root.join("mounts").join(format!("damaged-{:032x}", cluster.0))
 }
 
 /// The number of an instance that is not the first.
@@ -220,7 +226,6 @@ fn is_holder_killed(lock: &File) -> bool {
 mod tests {
     use super::super::disk::Disk;
     use super::*;
-    use crate::ids::ClusterId;
     use std::collections::HashSet;
 
     #[test]

@@ -57,6 +57,7 @@ mod builder;
 mod cached_file;
 mod checksums;
 mod chunks;
+mod damage_marks;
 mod delayed_writes;
 mod descriptors;
 mod disk;
@@ -99,6 +100,7 @@ pub use builder::CacheBuilder;
 pub use cached_file::CachedFile;
 pub(crate) use checksums::{CheckedSpan, ReadCheck};
 pub(crate) use chunks::PAGE_BYTES;
+pub(crate) use damage_marks::DamageMarks;
 #[doc(hidden)]
 pub use disk::disk_bytes;
 pub use disk_health::CacheDiskStats;
@@ -262,6 +264,7 @@ struct Shared {
     buffers: Arc<ReadBuffers>,
     pins: PinFile,
     peers: PeerCaches,
+    marks: Arc<DamageMarks>,
     /// Pinned files are in the [`FileStore`] in any case.
     store: Arc<dyn ContentStore>,
     /// The writes of [groups](passing) whose bytes have arrived.
@@ -370,6 +373,7 @@ struct Index {
     pace: Pace,
     prefetched: PrefetchedFiles,
     warmings: Warmings,
+    marks: Arc<DamageMarks>,
     /// Prefetched files that were evicted before a reader opened them.
     wasted_files: InstanceCounter,
 }
@@ -381,12 +385,19 @@ impl Cache {
         CacheBuilder::new(dir.into())
     }
 
-    fn new(settings: CacheBuilder, disk: Disk, records: Vec<IndexRecord>, store: Arc<dyn ContentStore>) -> Cache {
+    fn new(
+        settings: CacheBuilder,
+        disk: Disk,
+        records: Vec<IndexRecord>,
+        marks: DamageMarks,
+        store: Arc<dyn ContentStore>,
+    ) -> Cache {
         let CacheBuilder { dir, max_bytes: limit_bytes, eviction, prefetch, source_id, read_buffer_bytes, .. } =
             settings;
         let (cluster, policies) = (ClusterId(source_id), (eviction.name(), prefetch));
         let pins = PinFile::new(disk.dir().to_owned(), cluster);
         let pin_set = if !disk.is_open() || pins.read().is_empty() { PinSet::default() } else { PinSet::Unknown };
+        let marks = Arc::new(marks);
         let mut index = Index {
             residency: ResidencyEngine::new(limit_bytes, eviction, prefetch, pin_set),
             open: FxHashMap::default(),
@@ -395,6 +406,7 @@ impl Cache {
             pace: Pace::default(),
             prefetched: PrefetchedFiles::default(),
             warmings: Warmings::default(),
+            marks: marks.clone(),
             wasted_files: InstanceCounter::new(&metrics::CACHE_PREFETCHES_WASTED),
         };
         let has_own_policy = settings.has_own_eviction || settings.own_prefetch.is_some() || prefetch == Prefetch::None;
@@ -404,6 +416,7 @@ impl Cache {
         let buffers = ReadBuffers::new(read_buffer_bytes.unwrap_or(READ_BUFFER_BYTES_DEFAULT));
         let shared = Arc::new(Shared {
             peers: PeerCaches::new(&dir, disk.dir(), cluster),
+            marks,
             store,
             group_writes: TaskTracker::new(),
             disk,
@@ -512,6 +525,10 @@ impl Cache {
     /// Whether this process has opened and locked the directory.
     pub(crate) fn owns_dir(&self) -> bool {
         self.shared.disk.is_open()
+    }
+
+    pub(crate) fn damage_marks(&self) -> Arc<DamageMarks> {
+        self.shared.marks.clone()
     }
 
     pub(crate) fn disk_health(&self) -> &Arc<DiskHealth> {

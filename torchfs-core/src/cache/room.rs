@@ -274,9 +274,11 @@ impl Index {
         }
     }
 
-    /// Whether a file stays in the directory of this process, where no other one can evict it.
+    /// Whether a file stays in the directory of this process, where no other one can evict it or has damaged it.
     pub(super) fn is_private(&self, key: FileKey) -> bool {
-        self.residency.is_pinned(key.ino) || self.residency.get(key).is_some_and(|resident| resident.is_pinned())
+        self.marks.is_inherited(key)
+            || self.residency.is_pinned(key.ino)
+            || self.residency.get(key).is_some_and(|resident| resident.is_pinned())
     }
 
     pub(super) fn is_demanded(&self, key: FileKey) -> bool {

@@ -460,9 +460,6 @@ impl ClientBuilder {
                 FillPolicy::Store if self.is_without_filling => FillPolicy::OnRequest,
                 permitted => permitted,
             };
-            let (origins, fetched) =
-                OriginParts::new(namespace.clone(), stripes.clone(), self.origins, fill_policy, memory);
-            let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
             let process = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let (cache, recovery, pins) = match self.cache {
                 Some(cache) => {
@@ -476,6 +473,10 @@ impl ClientBuilder {
                 }
                 None => (None, None, Vec::new()),
             };
+            let marks = cache.as_ref().map(Cache::damage_marks);
+            let (origins, fetched) =
+                OriginParts::new(namespace.clone(), stripes.clone(), self.origins, fill_policy, memory, marks);
+            let filler = Filler::start(fetched, namespace.clone(), stripes.clone(), catalogs.clone());
             let group = match (self.group, self.group_link) {
                 (Some(options), Some(link)) => Some(
                     Box::pin(CacheGroup::join(options, link, owner_bytes, cache.as_ref(), &stripes, memory)).await?,
@@ -579,6 +580,7 @@ fn open_cache(
 
 async fn retry(client: Arc<Inner>) {
     let health = client.writing.staging.health.clone();
+    client.content.origins().damaged().follow_marks().await;
     Client::of(client.clone()).mark_discarded().await;
     Client::of(client).vfs().send_marks().await;
     if health.is_set_aside() {

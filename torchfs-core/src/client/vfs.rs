@@ -13,6 +13,7 @@ use crate::meta::{
 };
 use crate::namespace::{LockTable, staging_name};
 use crate::policy::{DataFile, OrderName};
+use futures::stream::BoxStream;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,13 @@ pub struct Vfs<'a> {
 }
 
 impl Vfs<'_> {
+    /// The lazy files that have failed their checksum, as they are found. The caller must drop what it caches of them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn damaged_files(self) -> BoxStream<'static, InodeId> {
+        self.client.content().origins().damaged().inodes()
+    }
+
     /// Creates a regular file and opens it for reading and writing. With [`IfExists::Keep`] it opens an existing file.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ use super::file_content::FileContent;
 use super::last_part::completed_content;
 use super::location::{FileRange, OriginPart};
 use super::origin_objects::{OriginObjects, OriginSettings};
+use crate::cache::DamageMarks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -239,10 +240,11 @@ impl OriginParts {
         settings: OriginSettings,
         policy: FillPolicy,
         budget: MemoryBudget,
+        marks: Option<Arc<DamageMarks>>,
     ) -> (Arc<Self>, FetchedParts) {
         let (queue, fetched) = mpsc::unbounded_channel();
         let objects = OriginObjects::new(namespace.session().clone(), settings);
-        let damaged = DamagedFiles::default();
+        let damaged = DamagedFiles::new(marks);
         let shared = Arc::new(PartFetcher { namespace, stripes, objects, damaged, queue, table: Arc::default() });
         let bytes = budget.share_bytes(MemoryUse::OriginParts);
         let (memory, window_bytes) = (Arc::new(Semaphore::new(bytes as usize)), bytes / WINDOW_PART);
@@ -253,6 +255,10 @@ impl OriginParts {
     #[cfg(test)]
     pub fn refuse_fills(&self) {
         self.shared.table.lock().failure = Some((Instant::now(), Error::new(ErrorKind::PermissionDenied, "refused")));
+    }
+
+    pub fn damaged(&self) -> &DamagedFiles {
+        &self.shared.damaged
     }
 
     pub fn stats(&self) -> OriginStats {
@@ -288,6 +294,7 @@ impl OriginParts {
 
     /// Returns some bytes of a part.
     pub(super) async fn read(&self, part: &OriginPart, wanted: Range<u64>) -> Result<PartContent> {
+        self.shared.damaged.check(part.file.key)?;
         let (mut pending, is_paused) = {
             let (token, mut table) = (self.shared.namespace.token(), self.shared.table.lock());
             if std::mem::replace(&mut table.token, token) != token {
@@ -413,7 +420,10 @@ impl PartFetcher {
             // It comes first, so that the reads of later ranges find it in flight.
             let in_pass = part.file.has_several_parts.then(|| self.objects.begin_read(part.object, wanted.clone()));
             let object = self.objects.find(part.object).await?;
-            self.damaged.check(part.file.key.ino, object.as_ref())?;
+            if part.file.has_several_parts {
+                self.damaged.follow_marks().await;
+            }
+            self.damaged.check_fetch(part.file.key, object.as_ref())?;
             // The record of an object is deleted when its last part is stored.
             let is_only_part = |object: &OriginObject| object.size == part.bytes();
             if !object.as_ref().is_some_and(is_only_part)

@@ -5,6 +5,7 @@
 //! A mount that is cut off for so long makes the kernel ask for everything outside of snapshots.
 
 use super::volume::page_prefetcher;
+use super::watcher::drop_damaged_pages;
 use crate::fs::kernel_cache::LiveState;
 use crate::fs::volume::Volume;
 use std::ops::Range;
@@ -34,6 +35,7 @@ pub async fn run(volume: &Arc<Volume>) {
         keep_unlinked(volume, maybe_unlinked),
         close_idle(volume),
         expire_when_cut_off(volume),
+        drop_damaged_pages(volume),
         prefetcher
     );
 }

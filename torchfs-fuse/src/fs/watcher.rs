@@ -5,6 +5,7 @@
 //! ending.
 
 use crate::fs::volume::Volume;
+use futures::StreamExt;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 use torchfs_core::InodeId;
@@ -26,7 +27,20 @@ pub async fn run(volume: &Arc<Volume>) {
         invalidate_names(volume, changed_names),
         volume.client.vfs().on_refusals(|refused| forget_refused(volume, refused)),
         volume.client.allow_write_back(),
+        drop_damaged_pages(volume),
     );
+}
+
+/// Drops the pages of files that have failed their checksum. Their version may stay, so no change does that.
+pub(super) async fn drop_damaged_pages(volume: &Volume) {
+    let mut damaged = volume.client.vfs().damaged_files();
+    while let Some(ino) = damaged.next().await {
+        let kernel = volume.kernel.clone();
+        // A blocking thread, because the kernel waits for reads in progress.
+        if tokio::task::spawn_blocking(move || kernel.invalidate(ino, 0, 0)).await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Makes the kernel forget changes that the write-back queue has given up. Older kernels keep names until they expire.

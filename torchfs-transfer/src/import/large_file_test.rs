@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_core::cache::Cache;
 use torchfs_core::content::{FileContent, ORIGIN_PART_BYTES};
 use torchfs_core::shard::fault::Fault;
-use torchfs_core::{Client, ErrorKind, OpenOptions, Result};
+use torchfs_core::{BatchEntry, Client, ErrorKind, OpenOptions, Result};
 use torchfs_objects::checksum::ChecksumAlgorithm::{self, Crc32c, Sha256};
 use torchfs_objects::checksum::ObjectChecksum;
 use torchfs_objects::testing::{MockResponse, MockServer};
@@ -26,6 +27,7 @@ struct OriginState {
     /// Without those of hedged requests, which depend on the speed of the machine.
     sent_bytes: u64,
     checksum_requests: u64,
+    is_refusing: bool,
 }
 
 struct LargeFileRig {
@@ -49,6 +51,9 @@ impl LargeFileRig {
                 return MockResponse::new(200, format!("<{root}><IsTruncated>false</IsTruncated></{root}>"));
             }
             let mut state = shared.lock();
+            if state.is_refusing {
+                return MockResponse::new(403, "");
+            }
             let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
             let Some((first, last)) = range else {
                 state.checksum_requests += 1;
@@ -130,6 +135,64 @@ async fn a_mismatch_drops_the_stored_parts_of_a_lazy_file() {
     file.write_at(SIZE - 5, "other".into()).await.unwrap();
     file.close().await.unwrap();
     assert_eq!(client.fill_tree("/written", Arc::default()).await.unwrap().files, 1);
+
+    // A repeated import replaces the content, so the version does not show that the file is unwritten.
+    rig.import("/written", Some(7)).await;
+    rig.store_parts("/written", &[0]).await;
+    assert_eq!(rig.client().await.fill_tree("/written", Arc::default()).await.unwrap().failed.len(), 1);
+    assert_eq!(rig.origin_bytes("/written").await, SIZE);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn no_cache_serves_a_damaged_file_that_keeps_its_version() {
+    let rig = LargeFileRig::new(Crc32c).await;
+    for (path, is_shared) in [("/private", false), ("/shared", true)] {
+        rig.import(path, Some(7)).await;
+        // Metadata reverts no file that was written to.
+        let file = OpenOptions::new().write(true).open(&rig.cluster.client, path).await.unwrap();
+        file.write_at(SIZE, "appended".into()).await.unwrap();
+        file.close().await.unwrap();
+
+        let directory = tempfile::tempdir().unwrap();
+        let start = async || {
+            let cache = Cache::builder(directory.path());
+            let cache = if is_shared { cache.shared() } else { cache };
+            rig.cluster.other_client(Client::builder().without_filling().cache(cache)).await
+        };
+        let (finder, sibling) = tokio::join!(start(), start());
+        let file = finder.open(path).await.unwrap();
+        assert_eq!(file.read_at(0, SIZE as usize).await.unwrap_err().kind(), ErrorKind::Corrupt);
+        rig.state.lock().damaged = None;
+        let is_refused = |read: &Result<Bytes>| read.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corrupt);
+        assert!(is_refused(&file.read_at(0, 100).await));
+        assert!(is_refused(&finder.read_batch(&[BatchEntry::range(path, 0, 100)]).await[0]));
+        drop(file);
+        finder.shutdown().await.unwrap();
+
+        let content = bytes(1, 100);
+        let read = sibling.read_file(path).await;
+        assert!(is_refused(&read) || read.unwrap().starts_with(&content));
+        sibling.shutdown().await.unwrap();
+        let (first, second) = tokio::join!(start(), start());
+        for restarted in [first, second] {
+            assert_eq!(restarted.open(path).await.unwrap().read_at(0, 100).await.unwrap(), content);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_lazy_version_that_its_origin_does_not_confirm_replaces_no_file() {
+    let rig = LargeFileRig::new(Crc32c).await;
+    let client = &rig.cluster.client;
+    rig.import("/file", None).await;
+    client.write_file("/file", "newer").await.unwrap();
+    let version = client.versions("/file").await.unwrap().remove(0);
+
+    rig.state.lock().is_refusing = true;
+    assert_eq!(client.restore_version(&version, "/file").await.unwrap_err().kind(), ErrorKind::Exists);
+    assert_eq!(client.read_file("/file").await.unwrap(), "newer");
+    assert_eq!(client.undelete(&version, b"/other").await.unwrap().doubtful, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

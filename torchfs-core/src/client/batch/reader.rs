@@ -92,8 +92,8 @@ pub(super) enum EntrySource {
 /// Parts that are read together.
 #[derive(Debug)]
 struct PartsToRead {
-    /// Index and length of each part, with its bytes if they were in memory.
-    parts: Vec<(usize, u64, Option<Bytes>)>,
+    /// Index and length of each part, with its result if that took no waiting.
+    parts: Vec<(usize, u64, Option<Result<Bytes>>)>,
     /// Reads the other parts. It returns the consecutive pieces of each, or one error.
     task: Option<AbortOnDropHandle<Vec<Result<Bytes>>>>,
     bytes: u64,
@@ -209,7 +209,7 @@ impl BatchReader {
         let mut parts = Vec::with_capacity(group.parts.len());
         for (index, mut left, mut ready) in group.parts {
             loop {
-                let bytes = ready.take().map(Ok).or_else(|| fetched.next()).unwrap_or_else(lost);
+                let bytes = ready.take().or_else(|| fetched.next()).unwrap_or_else(lost);
                 let len = bytes.as_ref().map_or(left, |bytes| bytes.len() as u64);
                 parts.push(BatchPart { index, len, bytes });
                 if len >= left {
@@ -265,7 +265,11 @@ impl BatchReader {
                 (entry.range.end, rest.range.start) = (cut, cut);
                 self.waiting.push_front((index, rest));
             }
-            let (len, ready) = (entry.len(), entry.ready_bytes());
+            let len = entry.len();
+            let ready = match self.client.content().origins().damaged().check(entry.file.file().key) {
+                Ok(()) => entry.ready_bytes().map(Ok),
+                Err(mismatch) => Some(Err(mismatch.context(entry.file.shown()))),
+            };
             missing.extend(ready.is_none().then_some(entry));
             parts.push((index, len, ready));
             bytes += len;

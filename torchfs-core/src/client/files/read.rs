@@ -99,6 +99,7 @@ impl File {
             ReadPart::Written(piece) => read_piece(self.client.stripes(), piece).await,
             ReadPart::Zeros(len) => Ok(BytesMut::zeroed(*len as usize).freeze()),
             ReadPart::Committed(range) => {
+                self.client.content().origins().damaged().check(base.key())?;
                 let source: Arc<dyn ByteSource> =
                     Arc::new(StoredVersion { file: base.clone(), reader: self.client.content().clone() });
                 if let Some(read) = self.read_prefetched(base, &source, range).await {
