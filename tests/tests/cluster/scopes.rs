@@ -30,12 +30,16 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 /// Starts a cluster that can store scopes, and connects an administrator.
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start_small();
+    let admin = administrator(&cluster).await;
+    (cluster, admin)
+}
+
+async fn administrator(cluster: &Cluster) -> Client {
     let first = cluster.client_builder().unlisted().connect().await.expect("connects");
     wait_until_ok("the entries are counted", async || first.set_quota("/", Quota::default()).await).await;
     // A client that connects from now on stores hashes with its first file.
     let admin = cluster.client_builder().listed_as(PeerKind::Program(format!("{SECRET} program")));
-    let admin = admin.connect().await.expect("connects");
-    (cluster, admin)
+    admin.connect().await.expect("connects")
 }
 
 /// A machine that has joined with a token.

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Extent;
+use torchfs_protocol::meta::moves::SafetyCheck;
 use torchfs_protocol::meta::{Attr, ContentChange, DROPPED_AGE, OriginObjectId, SetTime, Timestamp, VersionEnd};
 use torchfs_protocol::settings::FILE_BYTES_MAX;
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result, Version};
@@ -76,6 +77,7 @@ pub(super) fn move_extents(
     ino: InodeId,
     version: Version,
     content: &ContentChange,
+    safety: SafetyCheck,
 ) -> TxResult<()> {
     check(content)?;
     let mut inode = inode::get(tx, ino)?;
@@ -93,7 +95,7 @@ pub(super) fn move_extents(
     if content.keep_bytes.is_some() || !content.holes.is_empty() || (inode.size, inode.allocated) != before {
         return fail(ErrorKind::InvalidInput, format!("a move must not change the size or the holes of inode {ino}"));
     }
-    moved.check_safety(tx)
+    moved.check_safety(tx, safety)
 }
 
 /// Whether a commit stores the same content elsewhere. Compaction by earlier releases truncates the file for it.

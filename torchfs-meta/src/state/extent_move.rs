@@ -1,4 +1,4 @@
-//! [`ExtentMove`]: the rules for content that moves between stripes, from format level 12 on. It never becomes less safe,
+//! [`ExtentMove`]: the rules for content that moves between stripes, from format level 12 on. It keeps its redundancy,
 //! and both its readers and the latest backup can still find it.
 
 use super::forwarding::{self, ForwardRecord};
@@ -6,7 +6,7 @@ use super::tx::{Tx, TxResult};
 use super::{backup_hold, extent, maintenance, stripe};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::moves::StripeForward;
+use torchfs_protocol::meta::moves::{SafetyCheck, StripeForward};
 use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_0_6, OriginObjectId};
 use torchfs_protocol::{InodeId, StripeId};
 
@@ -46,10 +46,10 @@ impl ExtentMove {
         !self.pieces.is_empty() && self.pieces.values().flatten().all(|record| record.is_copy)
     }
 
-    /// Refuses a target that is less safe than its source. Call it once the new stripes are admitted.
-    pub(super) fn check_safety(&self, tx: &Tx<'_>) -> TxResult<()> {
+    /// Refuses a target that is not safe enough. Call it once the new stripes are admitted.
+    pub(super) fn check_safety(&self, tx: &Tx<'_>, check: SafetyCheck) -> TxResult<()> {
         for (source, target) in self.pieces.keys() {
-            stripe::safety(tx, *source)?.check_move_to(&stripe::safety(tx, *target)?)?;
+            check(&stripe::safety(tx, *source)?, &stripe::safety(tx, *target)?)?;
         }
         Ok(())
     }

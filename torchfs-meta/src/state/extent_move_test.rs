@@ -51,6 +51,14 @@ fn no_file_moves_onto_a_stripe_with_fewer_good_shards() {
 
         let expected = if new_bad <= old_bad.min(2) { Ok(()) } else { Err(ErrorKind::Conflict) };
         assert_eq!(machine.move_to(&file, one_stripe(2, 0, BYTES)), expected, "{old_bad} {new_bad} {is_down}");
+
+        let file = machine.stored(InodeId::ROOT, "separated", one_stripe(3, 0, BYTES));
+        let change = one_stripe(2, 0, BYTES);
+        let separated =
+            machine.run(ExtendedOp::SeparateExtents { ino: file.ino, version: file.version, change }.into());
+        // The node that is down has the first shard.
+        let missing = new_bad.max(is_down.into());
+        assert_eq!(separated.is_ok(), missing <= 1, "{new_bad} {is_down}");
         machine.sound();
     }
 }

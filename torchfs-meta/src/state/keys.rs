@@ -287,6 +287,10 @@ pub(super) fn awaited_revocations() -> Key {
     Key::of(&[&[ACCESS, 6]])
 }
 
+pub(super) fn backup_boundaries() -> Key {
+    Key::of(&[&[ACCESS, 7]])
+}
+
 pub(super) fn token_description(id: TokenId) -> Key {
     Key::of(&[&token_descriptions(), &id.0.to_be_bytes()])
 }
@@ -455,6 +459,10 @@ pub(super) fn subject(key: &[u8]) -> Option<ChangedObject> {
     let (table, rest) = key.split_first()?;
     if *table == META {
         return (write_backs() == key).then_some(ChangedObject::Inode(WRITE_BACK_INODE));
+    }
+    // Clients remember that no token has a scope.
+    if *table == ACCESS && key.starts_with(&token_descriptions()) {
+        return Some(ChangedObject::Inode(WRITE_BACK_INODE));
     }
     let (number, name) = rest.split_first_chunk()?;
     let ino = InodeId(u64::from_be_bytes(*number));

@@ -147,7 +147,8 @@ pub(crate) use query::{query_in_scope, query_names};
 pub(crate) use reclaim::{UnrestorableInode, deleted_on, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
 pub use restore::restore;
-pub(crate) use revocations::{check_restored_token, lost_revocations};
+pub(crate) use revocations::{check_restored_token, lost_revocations, nodes_of_oldest_backup};
+pub(crate) use scope::creates_scope;
 pub(crate) use scope_rules::changes_in_scope;
 pub use security::{AccessRules, access_rules, changes_access, check_token, security_state};
 pub(crate) use security::{is_unlisted, scope_of};
@@ -168,6 +169,7 @@ pub(crate) use version::retained_bytes;
 use crate::kv::{KvRead, WriteBatch};
 use std::borrow::Cow;
 use torchfs_protocol::meta::maintenance::ChangeAuthor;
+use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::publish::PublishOp;
 use torchfs_protocol::meta::{
     AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
@@ -366,7 +368,7 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
             content::commit(tx, times, *ino, Some(*version), change).map(OpReply::Attr)
         }
         MetaOp::MoveExtents { ino, version, change } => {
-            content::move_extents(tx, times, *ino, *version, change).map(done)
+            content::move_extents(tx, times, *ino, *version, change, StripeSafety::check_move_to).map(done)
         }
         MetaOp::SetXattr { ino, name, value, mode } => xattr::set(tx, times, *ino, name, value, *mode).map(done),
         MetaOp::RemoveXattr { ino, name } => xattr::remove(tx, times, *ino, name).map(done),
@@ -421,6 +423,10 @@ fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult
         }
         ExtendedOp::RevertToOrigin { ino, version } => {
             lazy_file::revert(tx, times, *ino, *version).map(|attr| OpReply::Attr(attr).into())
+        }
+        ExtendedOp::SeparateExtents { ino, version, change } => {
+            content::move_extents(tx, times, *ino, *version, change, StripeSafety::check_separation_to)?;
+            Ok(OpReply::Done.into())
         }
         ExtendedOp::Maintenance(op) => maintenance::run(tx, times, op).map(|()| OpReply::Done.into()),
         ExtendedOp::RecordFileHashes(stripe, hashes) => {

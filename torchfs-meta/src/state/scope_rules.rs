@@ -130,6 +130,14 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
             require(tx, *root, Write)?;
             check_stripes(tx, content)
         }
+        ExtendedOp::SeparateExtents { ino, change, .. } => {
+            require(tx, *ino, Write)?;
+            // Metadata cannot tell whether the new extents have the same bytes.
+            if inode::find(tx, *ino)?.is_some_and(|inode| inode.is_frozen()) {
+                refuse(tx, "move a snapshot into another scope (an administrator can)")?;
+            }
+            check_stripes(tx, change)
+        }
         ExtendedOp::Publish(PublishOp::File(file)) => {
             require(tx, file.parent, Write)?;
             file.receipt.iter().try_for_each(|receipt| require(tx, receipt.directory, Write))?;

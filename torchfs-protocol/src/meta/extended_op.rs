@@ -10,6 +10,7 @@ use super::maintenance::MaintenanceOp;
 use super::publish::PublishOp;
 use super::quota::Quota;
 use super::snapshot::SnapshotOp;
+use super::types::ContentChange;
 use crate::ids::{InodeId, StripeId, Version};
 use crate::integrity::FileHashes;
 use crate::security::{NewToken, ScopeDirectory, TokenDescription, TokenId};
@@ -69,6 +70,13 @@ pub enum ExtendedOp {
         ino: InodeId,
         version: Version,
     },
+    /// [`MoveExtents`](super::MetaOp::MoveExtents) for a file that enters a scope. Its target needs only the
+    /// [redundancy of a new write](super::moves::StripeSafety::check_separation_to).
+    SeparateExtents {
+        ino: InodeId,
+        version: Version,
+        change: ContentChange,
+    },
 }
 
 impl ExtendedOp {
@@ -86,6 +94,7 @@ impl ExtendedOp {
             | ExtendedOp::Allocation(_)
             | ExtendedOp::RecordFileHashes(..)
             | ExtendedOp::RevertToOrigin { .. }
+            | ExtendedOp::SeparateExtents { .. }
             | ExtendedOp::HoldAppends { .. }
             | ExtendedOp::AbandonDelegation(_)
             | ExtendedOp::CreateToken(..) => None,

@@ -15,6 +15,9 @@ pub struct StripeSafety {
     with_all_nodes: Redundancy,
 }
 
+/// Whether content may move from the first stripe to the second.
+pub type SafetyCheck = fn(&StripeSafety, &StripeSafety) -> Result<()>;
+
 impl StripeSafety {
     /// The arguments are those of [`Redundancy::of`].
     #[must_use]
@@ -31,9 +34,22 @@ impl StripeSafety {
     /// # Errors
     /// `Conflict` otherwise.
     pub fn check_move_to(&self, target: &StripeSafety) -> Result<()> {
+        self.check_target(target, target.parity)
+    }
+
+    /// A separation cannot wait for nodes that are down. Like any write, it needs only a stripe that survives one failure,
+    /// and repair adds the other shards.
+    ///
+    /// # Errors
+    /// `Conflict` if the target survives no failure, and the source does.
+    pub fn check_separation_to(&self, target: &StripeSafety) -> Result<()> {
+        self.check_target(target, target.parity.min(1))
+    }
+
+    fn check_target(&self, target: &StripeSafety, enough_failures: u8) -> Result<()> {
         let suffices = |old: Redundancy, new: Redundancy| {
             new.condition <= StripeCondition::Degraded
-                && new.failures_tolerated >= old.failures_tolerated.min(target.parity.into())
+                && new.failures_tolerated >= old.failures_tolerated.min(enough_failures.into())
         };
         if suffices(self.now, target.now) && suffices(self.with_all_nodes, target.with_all_nodes) {
             return Ok(());

@@ -483,6 +483,7 @@ impl MetaOp {
                 ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
                     Some(content)
                 }
+                ExtendedOp::SeparateExtents { change, .. } => Some(change),
                 _ => None,
             },
         }
@@ -502,6 +503,7 @@ impl MetaOp {
                 ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
                     Some(content)
                 }
+                ExtendedOp::SeparateExtents { change, .. } => Some(change),
                 _ => None,
             },
             _ => None,
@@ -615,6 +617,9 @@ impl ExtendedOp {
             ExtendedOp::RevertToOrigin { .. } => {
                 OpRules { format_level: FORMAT_LEVEL_0_8, is_batched: false, adds_records: true, ..file }
             }
+            ExtendedOp::SeparateExtents { change, .. } => {
+                OpRules { format_level: FORMAT_LEVEL_0_8, is_batched: is_short(change), adds_records: true, ..file }
+            }
             ExtendedOp::Allocation(op) => {
                 let usual = if op.is_public() { file } else { cluster };
                 OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
@@ -669,6 +674,7 @@ impl ExtendedOp {
             ExtendedOp::Snapshot(op) => op.is_public(),
             ExtendedOp::Allocation(op) => op.is_public(),
             ExtendedOp::RecordFileHashes(..) | ExtendedOp::RevertToOrigin { .. } => true,
+            ExtendedOp::SeparateExtents { .. } => true,
             ExtendedOp::Maintenance(op) => !matches!(
                 op,
                 MaintenanceOp::Backup(_)
@@ -689,6 +695,7 @@ impl ExtendedOp {
             ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::RevertToOrigin { ino, .. } => vec![ChangedObject::Inode(*ino)],
+            ExtendedOp::SeparateExtents { ino, .. } => vec![ChangedObject::Inode(*ino)],
             ExtendedOp::Snapshot(op) => op.touches(),
             ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
@@ -703,6 +710,7 @@ impl ExtendedOp {
             ExtendedOp::Publish(op) => op.inodes_mut(),
             ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
             ExtendedOp::SetSnapshotQuota { ino, .. } | ExtendedOp::RevertToOrigin { ino, .. } => vec![ino],
+            ExtendedOp::SeparateExtents { ino, .. } => vec![ino],
             ExtendedOp::Snapshot(op) => op.inodes_mut(),
             ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
             ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),

@@ -325,3 +325,31 @@ async fn stripes_stay_if_they_have_no_other_bytes_or_no_new_reader() {
     assert_eq!(stripes_in(&admin, "/team/copied").await, staged);
     assert_eq!(stripes_in(&admin, "/team/published").await, staged);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn files_are_separated_while_a_storage_node_is_down() {
+    // Each tree is large enough for shards on all six nodes.
+    const FILE_BYTES: usize = 48_000;
+    let mut cluster = Cluster::start();
+    let admin = super::administrator(&cluster).await;
+    let content = |text: &str| text.bytes().cycle().take(FILE_BYTES).collect::<Vec<u8>>();
+    let mut uploads = Vec::new();
+    for directory in ["/team", "/moved", "/other"] {
+        admin.mkdir_all(&format!("{directory}/new")).await.expect("creates");
+        let text = if directory == "/other" { SECRET } else { directory };
+        uploads.extend(files_in(directory).map(|path| (path.into_bytes(), content(text).into())));
+    }
+    assert!(admin.write_files(uploads, UploadOptions::default()).await.iter().all(Result::is_ok));
+    assert!(stripes_have(&admin, &files_below(&admin, "/moved").await, SECRET).await);
+
+    cluster.kill_store(0);
+    cluster.torchfs(["token", "create", "client", "--write=/team"]).ok();
+    cluster.torchfs(["mv", "/moved", "/team/moved"]).ok();
+    assert!(!stripes_have(&admin, &files_below(&admin, "/team").await, SECRET).await);
+    for (directory, text) in [("/team", "/team"), ("/team/moved", "/moved")] {
+        for path in files_in(directory) {
+            assert!(admin.read_file(&path).await.expect("reads") == content(text), "{path}");
+        }
+    }
+}

@@ -8,7 +8,8 @@ use crate::content::{FileContent, ListedStripes};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
-use crate::meta::{Attr, ContentChange, FileKind, MetaOp, SnapshotQuery, SnapshotState};
+use crate::messages::hinted;
+use crate::meta::{Attr, ContentChange, ExtendedOp, FORMAT_LEVEL_0_8, FileKind, MetaOp, SnapshotQuery, SnapshotState};
 use crate::namespace::{TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -25,6 +26,17 @@ const MOVED_EXTENTS_MAX: usize = 1024;
 
 /// How often the move of a file is tried while others change it.
 const MOVE_ATTEMPTS: usize = 16;
+
+/// Makes the operation that gives a file other extents.
+type MoveOp = fn(FileKey, ContentChange) -> MetaOp;
+
+fn plain_move(FileKey { ino, version }: FileKey, change: ContentChange) -> MetaOp {
+    MetaOp::MoveExtents { ino, version, change }
+}
+
+fn separation(FileKey { ino, version }: FileKey, change: ContentChange) -> MetaOp {
+    ExtendedOp::SeparateExtents { ino, version, change }.into()
+}
 
 /// What a walk has found.
 #[derive(Default)]
@@ -78,10 +90,12 @@ impl Client {
             }
 
             let TreeSurvey { uses, mut newest_stripes } = survey;
-            let mixed = uses.into_mixed(self.stripes()).await?;
+            let mixed = uses.into_mixed(self.stripes()).await.map_err(name_the_way_out)?;
             progress.bytes_total.fetch_add(mixed.iter().map(StripeUse::used_bytes).sum(), Relaxed);
+            let op = if self.meta().format_level().await? >= Some(FORMAT_LEVEL_0_8) { separation } else { plain_move };
             for some in mixed.chunks(TRIMS_AT_ONCE) {
-                all_succeed(join_all(some.iter().map(|used| self.leave_stripe(used))).await)?;
+                all_succeed(join_all(some.iter().map(|used| self.leave_stripe(used, op))).await)
+                    .map_err(name_the_way_out)?;
                 progress.bytes.fetch_add(some.iter().map(StripeUse::used_bytes).sum(), Relaxed);
             }
 
@@ -135,7 +149,7 @@ impl Client {
     }
 
     /// Moves the users of a stripe to a copy that has only their bytes.
-    async fn leave_stripe(&self, used: &StripeUse) -> Result<()> {
+    async fn leave_stripe(&self, used: &StripeUse, op: MoveOp) -> Result<()> {
         let users: Vec<InodeId> = used.users().into_iter().map(InodeId).collect();
         let mut files = Vec::new();
         for some in users.chunks(FILES_AT_ONCE) {
@@ -144,21 +158,20 @@ impl Client {
         let extents = files.iter().flat_map(|file| file.extents().extents()).copied().collect();
 
         let writer = self.for_upload();
-        let stripes = writer.stripes().for_compaction();
-        let Some(trimmed) = TrimmedStripe::write(&stripes, &used.stripe, extents).await? else { return Ok(()) };
+        let Some(trimmed) = TrimmedStripe::write(writer.stripes(), &used.stripe, extents).await? else { return Ok(()) };
         for some in files.chunks(FILES_AT_ONCE) {
-            all_succeed(join_all(some.iter().map(|file| self.move_file(file.clone(), &trimmed))).await)?;
+            all_succeed(join_all(some.iter().map(|file| self.move_file(file.clone(), &trimmed, op))).await)?;
         }
         Ok(())
     }
 
-    async fn move_file(&self, mut file: FileContent, trimmed: &TrimmedStripe) -> Result<()> {
+    async fn move_file(&self, mut file: FileContent, trimmed: &TrimmedStripe, op: MoveOp) -> Result<()> {
         let ino = file.attr().ino;
         for _ in 0..MOVE_ATTEMPTS {
             let extents: Vec<Extent> = file.extents().extents().iter().filter_map(|it| trimmed.relocate(it)).collect();
             let mut is_moved = true;
             for some in extents.chunks(MOVED_EXTENTS_MAX) {
-                is_moved = is_moved && self.move_extents(file.key(), some.to_vec(), &trimmed.stripe).await?;
+                is_moved = is_moved && self.apply_move(op, file.key(), some.to_vec(), &trimmed.stripe).await?;
             }
             if is_moved {
                 return Ok(());
@@ -176,11 +189,14 @@ impl Client {
     /// Those of [`MetaOp::MoveExtents`].
     #[doc(hidden)]
     pub async fn move_extents(&self, file: FileKey, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
-        let FileKey { ino, version } = file;
+        self.apply_move(plain_move, file, extents, stripe).await
+    }
+
+    async fn apply_move(&self, op: MoveOp, file: FileKey, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
         let change = ContentChange { extents, stripes: vec![stripe.clone()], ..ContentChange::nothing() };
-        match self.namespace().apply_for_done(MetaOp::MoveExtents { ino, version, change }).await {
+        match self.namespace().apply_for_done(op(file, change)).await {
             // A client is not notified of its own changes, and may have the file open.
-            Ok(()) => self.refresh(ino).await.map(|_| true),
+            Ok(()) => self.refresh(file.ino).await.map(|_| true),
             Err(error) if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) => Ok(false),
             Err(error) => Err(error),
         }
@@ -216,4 +232,12 @@ impl TreeSurvey {
 /// Moves run to their end despite a failure: one that is dropped in flight keeps its stripe for a day.
 fn all_succeed(results: Vec<Result<()>>) -> Result<()> {
     results.into_iter().collect()
+}
+
+/// Nothing tells whose bytes a stripe has that cannot be read.
+fn name_the_way_out(error: Error) -> Error {
+    match error.kind() {
+        ErrorKind::DataLoss => hinted(error, "`torchfs fsck` names the damaged files: restore or delete them"),
+        _ => error,
+    }
 }

@@ -9,7 +9,9 @@ use crate::client::{Client, Vfs};
 use crate::error::{Error, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::publish::PublishOp;
-use crate::meta::{AddedOp, Attr, ChangedObject, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer};
+use crate::meta::{
+    AddedOp, Attr, ChangedObject, ExtendedOp, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer,
+};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -21,7 +23,9 @@ fn may_be_marker(op: &MetaOp) -> bool {
         || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }));
     let changes_files = matches!(op, MetaOp::DropVersions(_)) || !op.touches().is_empty();
     let is_failure = matches!(op.publishing(), Some(PublishOp::MarkFailedSave { .. }));
-    changes_files && !is_setting && !is_failure && !matches!(op, MetaOp::MoveExtents { .. })
+    let is_move =
+        matches!(op, MetaOp::MoveExtents { .. }) || matches!(op.extended(), Some(ExtendedOp::SeparateExtents { .. }));
+    changes_files && !is_setting && !is_failure && !is_move
 }
 
 pub(super) fn touched_inodes<'a>(ops: impl IntoIterator<Item = &'a MetaOp>) -> BTreeSet<InodeId> {

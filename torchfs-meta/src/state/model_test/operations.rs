@@ -284,11 +284,16 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
         3 => (file(), 1u64..6, content()).prop_map(|(ino, version, change)| {
             MetaOp::CommitIfVersion { ino, version: Version(version), change }
         }),
-        3 => (file(), 1u64..4, content(), any::<bool>()).prop_map(|(ino, version, mut change, has_only_extents)| {
+        3 => (file(), 1u64..4, content(), any::<[bool; 2]>()).prop_map(|(ino, version, mut change, flags)| {
+            let (version, [has_only_extents, is_separation]) = (Version(version), flags);
             if has_only_extents {
                 (change.keep_bytes, change.holes, change.size_min) = (None, Vec::new(), 0);
             }
-            MetaOp::MoveExtents { ino, version: Version(version), change }
+            if is_separation {
+                ExtendedOp::SeparateExtents { ino, version, change }.into()
+            } else {
+                MetaOp::MoveExtents { ino, version, change }
+            }
         }),
         3 => (file(), attribute(), value, xattr_mode).prop_map(|(ino, name, value, mode)| {
             MetaOp::SetXattr { ino, name, value, mode }

@@ -5,7 +5,7 @@ use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeId, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::{Extent, Stripe};
-use crate::meta::moves::StripeSafety;
+use crate::meta::moves::{SafetyCheck, StripeSafety};
 use crate::meta::{
     Attr, Content, ContentChange, FileKind, NodeShard, OriginObjectId, QueryReply, Redundancy, SetTime,
     StripeCondition, StripeUsage, Timestamp,
@@ -122,7 +122,13 @@ impl NamespaceModel {
     }
 
     /// Replaces extents without a change of the attributes.
-    pub(super) fn move_extents(&mut self, ino: InodeId, version: Version, change: &ContentChange) -> Result<()> {
+    pub(super) fn move_extents(
+        &mut self,
+        ino: InodeId,
+        version: Version,
+        change: &ContentChange,
+        check_safety: SafetyCheck,
+    ) -> Result<()> {
         check(change)?;
         self.require_file(ino)?;
         let inode = self.inode(ino)?;
@@ -143,7 +149,7 @@ impl NamespaceModel {
             let Some(target) = self.safety(new.stripe, change) else { continue };
             let mut sources =
                 inode.extents.within(new.offset..new.end()).filter_map(|old| self.safety(old.stripe, change));
-            sources.try_for_each(|source| source.check_move_to(&target))?;
+            sources.try_for_each(|source| check_safety(&source, &target))?;
         }
         let kept = (inode.version, inode.mtime, inode.ctime);
         // Emptied stripes become garbage as of the time of the change.

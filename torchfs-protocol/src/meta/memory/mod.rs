@@ -16,6 +16,7 @@ mod quotas;
 mod security;
 mod versions;
 
+use super::moves::StripeSafety;
 use super::publish::PublishOp;
 use super::{
     AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp,
@@ -373,6 +374,9 @@ impl NamespaceModel {
                 Some(ExtendedOp::RevertToOrigin { ino, version }) => {
                     self.revert_to_origin(*ino, *version).map(OpReply::Attr)
                 }
+                Some(ExtendedOp::SeparateExtents { ino, version, change }) => {
+                    self.move_extents(*ino, *version, change, StripeSafety::check_separation_to).map(done)
+                }
                 Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
                 // The model counts on request.
                 Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),
@@ -414,7 +418,9 @@ impl NamespaceModel {
             MetaOp::CommitIfVersion { ino, version, change } => {
                 self.commit(*ino, Some(*version), change).map(OpReply::Attr)
             }
-            MetaOp::MoveExtents { ino, version, change } => self.move_extents(*ino, *version, change).map(done),
+            MetaOp::MoveExtents { ino, version, change } => {
+                self.move_extents(*ino, *version, change, StripeSafety::check_move_to).map(done)
+            }
             MetaOp::SetXattr { ino, name, value, mode } => self.set_xattr(*ino, name, value, *mode).map(done),
             MetaOp::RemoveXattr { ino, name } => self.remove_xattr(*ino, name).map(done),
             MetaOp::SetProfile { ino, profile } => self.set_profile(*ino, *profile).map(done),
