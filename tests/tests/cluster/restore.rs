@@ -24,6 +24,15 @@ fn is_served_by_storage(cluster: &Cluster, keyring: &Path) -> bool {
     runtime.block_on(async { StoreClient::new(cluster.store_addr(0), endpoint).list(None, 1).await.is_ok() })
 }
 
+fn keep_only_the_first_store(cluster: &Cluster) {
+    let status = cluster.status();
+    for store in status["stores"].as_array().expect("a list") {
+        if store["addr"] != cluster.store_addr(0) {
+            cluster.torchfs(["node", "rm", &store["id"].to_string()]).ok();
+        }
+    }
+}
+
 fn refusal(keyring: &Path, args: &[&str]) -> String {
     let output = as_user(keyring, args);
     assert_ne!(output.code, Some(0), "{args:?} works");
@@ -59,16 +68,45 @@ fn a_token_that_was_revoked_after_the_backup_never_gets_in() {
 
     as_user(&admit(&cluster, "new", "client").0, &["ls", "/"]).ok();
     let message = refusal(&early, &["ls", "/"]);
-    assert!(message.contains("may have been revoked since: start"), "{message}");
+    assert!(message.contains("may have been revoked since: it waits for"), "{message}");
 
     cluster.start_store(1);
-    as_user(&kept, &["ls", "/"]).ok();
+    cluster.start_store(2);
+    wait_until("the wait ends", || as_user(&kept, &["ls", "/"]).code == Some(0));
     for keyring in [&early, &late] {
         let message = refusal(keyring, &["ls", "/"]);
         assert!(message.contains("was revoked"), "{message}");
         wait_until("the first node refuses it too", || !is_served_by_storage(&cluster, keyring));
     }
     assert!(is_served_by_storage(&cluster, &kept));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_revocation_fails_while_only_nodes_from_after_a_backup_store_it() {
+    let mut cluster = Cluster::start_small();
+    let (_, id) = admit(&cluster, "fired", "client");
+    let later = [1, 2];
+    for number in later {
+        cluster.kill_store(number);
+    }
+    cluster.wait_for_stores("down", 2);
+    keep_only_the_first_store(&cluster);
+    let file = cluster.dir().join("backup");
+    cluster.torchfs(["meta", "backup", file.to_str().expect("UTF-8")]).ok();
+    for number in later {
+        std::fs::remove_dir_all(cluster.store_dir(number)).expect("empties the disk");
+        cluster.start_store(number);
+    }
+    cluster.wait_for_stores("up", 3);
+
+    cluster.kill_store(0);
+    cluster.wait_for_stores("down", 1);
+    let message = cluster.torchfs(["token", "revoke", &id]).failed_with(1);
+    assert!(message.contains("a restore would undo it: a backup has only"), "{message}");
+    cluster.start_store(0);
+    cluster.wait_for_stores("up", 3);
+    cluster.torchfs(["token", "revoke", &id]).ok();
 }
 
 #[test]
@@ -136,15 +174,9 @@ fn the_confirmation_lets_no_revoked_token_in() {
     wait_until("the metadata node leads", || cluster.torchfs(["ls", "/"]).code == Some(0));
     cluster.torchfs(["meta", "confirm-restore"]).ok();
     let message = refusal(&fired, &["ls", "/"]);
-    assert!(message.contains("may have been revoked since: start 2"), "{message}");
+    assert!(message.contains("may have been revoked since: it waits for"), "{message}");
 
-    // Only one storage node is left.
-    let status = cluster.status();
-    for store in status["stores"].as_array().expect("a list") {
-        if store["addr"] != cluster.store_addr(0) {
-            cluster.torchfs(["node", "rm", &store["id"].to_string()]).ok();
-        }
-    }
+    keep_only_the_first_store(&cluster);
     cluster.start_store(0);
     wait_until("the wait ends", || as_user(&kept, &["ls", "/"]).code == Some(0));
     assert!(refusal(&fired, &["ls", "/"]).contains("was revoked"));

@@ -77,7 +77,7 @@ Example:
   torchfs meta restore /backup/torchfs-meta /var/lib/torchfs/meta
 
 It prints the command that starts the node. Then `torchfs meta add` adds more nodes. Storage nodes delete nothing \
-until `torchfs meta confirm-restore`. Earlier tokens work once half of the storage nodes run, which know the \
+until `torchfs meta confirm-restore`. Earlier tokens work once all of the storage nodes run, which know the \
 revoked ones.")]
     Restore {
         #[arg(value_name = "FILE")]

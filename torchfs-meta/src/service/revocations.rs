@@ -50,7 +50,8 @@ impl MetadataServer {
     /// Waits until the storage nodes that are up have stored the revoked tokens. Late ones store them too.
     ///
     /// # Errors
-    /// Unless more than half of all have: `Conflict` if too few are up, and otherwise `Unavailable`, which clients retry.
+    /// Unless more than half of all have, and one node of each backup: `Conflict` if too few are up, and otherwise
+    /// `Unavailable`, which clients retry.
     pub(super) async fn wait_for_stored_revocation(&self, token: TokenId) -> Result<()> {
         let began = Instant::now();
         if self.state.format_level() < FORMAT_LEVEL_0_8
@@ -59,6 +60,7 @@ impl MetadataServer {
             return Ok(());
         }
         let nodes = state::nodes(&*self.state.view()?)?;
+        let in_backups = state::nodes_of_oldest_backup(&*self.state.view()?)?;
         let revoked = state::access_rules(&*self.state.view()?)?.revoked;
         let up: Vec<&NodeRecord> = nodes.iter().filter(|node| node.state != NodeState::Down).collect();
 
@@ -74,12 +76,19 @@ impl MetadataServer {
             None => matches!(tracker.presence(node, began.elapsed(), Instant::now()), Presence::Seen(_)),
         };
         let (stored, needed) = (nodes.iter().filter(has_stored).count(), nodes.len() / 2 + 1);
-        if nodes.is_empty() || stored >= needed {
+        let is_in_backups = in_backups.is_empty() || in_backups.iter().any(|node| has_stored(&node));
+        if nodes.is_empty() || stored >= needed && is_in_backups {
             return Ok(());
         }
-        let (kind, remedy) = match needed.saturating_sub(up.len()) {
-            0 => (ErrorKind::Unavailable, format!("only {stored} of {} storage nodes have stored that", nodes.len())),
-            missing => (ErrorKind::Conflict, format!("start {missing} more of the storage nodes")),
+
+        let are_backups_down = in_backups.iter().all(|node| node.state == NodeState::Down);
+        let (kind, remedy) = if up.len() < needed {
+            (ErrorKind::Conflict, format!("start {} more of the storage nodes", needed - up.len()))
+        } else if are_backups_down && let Some(node) = in_backups.first() {
+            let remedy = format!("a backup has only storage nodes that are down: start node {}, or remove it", node.id);
+            (ErrorKind::Conflict, remedy)
+        } else {
+            (ErrorKind::Unavailable, format!("only {stored} of {} storage nodes have stored that", nodes.len()))
         };
         let message =
             format!("token {token} is revoked now, but a restore would undo it: {remedy}; repeat with this id");

@@ -186,7 +186,6 @@ pub(super) fn set_removal(tx: &mut Tx<'_>, node: NodeId, has_begun: bool) -> TxR
 /// Removes a node that is down and that no stripe uses. Its id is remembered, so that it cannot register again.
 pub(super) fn remove_node(tx: &mut Tx<'_>, node: NodeId) -> TxResult<()> {
     let uuid = forget_node(tx, node)?;
-    revocations::stop_awaiting(tx, uuid)?;
     tx.put(keys::removed_node(uuid), &node)
 }
 
@@ -200,6 +199,7 @@ pub(super) fn forget_node(tx: &mut Tx<'_>, node: NodeId) -> TxResult<NodeUuid> {
         );
     }
     tx.delete(keys::node(node));
+    revocations::stop_awaiting(tx, record.uuid)?;
     if tx.get::<()>(&keys::draining_node(node))?.is_some() {
         tx.delete(keys::draining_node(node));
     }

@@ -40,7 +40,7 @@ pub async fn restore(global: &GlobalArgs, file: PathBuf, data: PathBuf) -> Comma
     print_result!("torchfs meta --id {id} --listen {listen} --peers {peers} --data {data}")?;
     others.iter().for_each(|addr| remark!(global, "then add a node: torchfs meta add {}", shell_quoted(addr)));
     remark!(global, "storage nodes delete nothing until `torchfs meta confirm-restore`");
-    remark!(global, "earlier tokens work once half of the storage nodes run, which know the revoked ones");
+    remark!(global, "earlier tokens work once all of the storage nodes run, which know the revoked ones");
     remark!(global, "machines that were admitted after the backup need a new token once the restore is confirmed");
     Ok(())
 }
