@@ -177,7 +177,7 @@ fn restore_warning(backup: RestoredBackup) -> String {
     let created = short_time_text(backup.created);
     format!(
         "the metadata was restored from the backup of {created}: storage nodes delete nothing until `torchfs meta \
-         confirm-restore`"
+         confirm-restore`, and earlier tokens wait until each storage node runs or is removed"
     )
 }
 

@@ -31,7 +31,6 @@ pub struct Vfs<'a> {
 impl Vfs<'_> {
     /// The lazy files that have failed their checksum, as they are found. The caller must drop what it caches of them.
     #[doc(hidden)]
-    #[must_use]
     pub fn damaged_files(self) -> BoxStream<'static, InodeId> {
         self.client.content().origins().damaged().inodes()
     }

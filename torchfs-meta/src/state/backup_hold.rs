@@ -9,7 +9,7 @@
 use super::inode::counters;
 use super::record::StripeRecord;
 use super::tx::{Tx, TxResult};
-use super::{EntryTimes, keys, revocations};
+use super::{EntryTimes, keys};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::meta::maintenance::{BackupStep, LatestBackup};
@@ -107,7 +107,6 @@ pub(super) fn step(tx: &mut Tx<'_>, times: EntryTimes, step: BackupStep) -> TxRe
             hold.below = u64::MAX;
             hold.begun = (times.cluster, times.wall);
             tx.delete_if_present(keys::backup_inodes())?;
-            revocations::note_backup(tx)?;
         }
         BackupStep::Seal => {
             let counters = counters(tx)?;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::{Profile, Stripe};
 use torchfs_protocol::meta::maintenance::{
-    ChangeAuthor, EarlyExpiry, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
+    BackupStep, ChangeAuthor, EarlyExpiry, HOLD_MAX, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
     REPAIR_BYTES_PER_SECOND_MIN,
 };
 use torchfs_protocol::meta::moves::StripeFate;
@@ -71,7 +71,12 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MaintenanceOp) -> TxR
         }
         MaintenanceOp::SetRepairRate(rate) => settings.bytes_per_second = rate,
         MaintenanceOp::NoteCopy { of, offset, profile, copy } => return note_copy(tx, of, (offset, profile, copy)),
-        MaintenanceOp::Backup(step) => return backup_hold::step(tx, times, step),
+        MaintenanceOp::Backup(step) => {
+            if matches!(step, BackupStep::Begin) {
+                revocations::note_backup(tx)?;
+            }
+            return backup_hold::step(tx, times, step);
+        }
         MaintenanceOp::ExpireForwards => return forwarding::expire(tx),
         MaintenanceOp::SetTolerance(change) => return tolerance::change(tx, change),
         MaintenanceOp::StoreTolerances(ref table) => return tolerance::store(tx, table),

@@ -155,10 +155,18 @@ impl Client {
         for some in users.chunks(FILES_AT_ONCE) {
             files.extend(self.open_existing(some).await?);
         }
-        let extents = files.iter().flat_map(|file| file.extents().extents()).copied().collect();
+        let extents: Vec<Extent> = files.iter().flat_map(|file| file.extents().extents()).copied().collect();
 
         let writer = self.for_upload();
-        let Some(trimmed) = TrimmedStripe::write(writer.stripes(), &used.stripe, extents).await? else { return Ok(()) };
+        let written =
+            match TrimmedStripe::write(&writer.stripes().for_compaction(), &used.stripe, extents.clone()).await {
+                // While machines are down, the leader allocates for writes, but not for moves.
+                Err(error) if error.kind() == ErrorKind::Conflict => {
+                    TrimmedStripe::write(writer.stripes(), &used.stripe, extents).await
+                }
+                written => written,
+            };
+        let Some(trimmed) = written? else { return Ok(()) };
         for some in files.chunks(FILES_AT_ONCE) {
             all_succeed(join_all(some.iter().map(|file| self.move_file(file.clone(), &trimmed, op))).await)?;
         }

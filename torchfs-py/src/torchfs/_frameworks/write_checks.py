@@ -48,7 +48,11 @@ def refuse_ended_mount(location: Any) -> None:
     if (path := _local_path(location)) is None:
         return
     for point in _mount_points - read_mounts().points():
-        if Path(path).resolve().is_relative_to(point):
+        if not Path(path).resolve().is_relative_to(point):
+            continue
+        # An idle automount returns at the next access.
+        os.path.exists(os.path.join(point, "."))
+        if point not in read_mounts().points():
             message = f"torchfs: the mount at {point} has ended, so a save would go to the local disk. Mount outside of the job"
             raise OSError(errno.ENOTCONN, message, path)
 
