@@ -472,11 +472,8 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
     let create = MetaOp::Create { parent, name: name("published"), inode, if_exists: IfExists::Replace, content: None };
     let save = FailedSave::new(&Error::new(ErrorKind::Io, "lost"), Some(Default::default()));
     let expected = vec![ExpectedDirectory { parent, name: name("expected"), ino: at.empty_directory, entries: 0 }];
-    let separate = |file: &Attr| ExtendedOp::SeparateExtents {
-        ino: file.ino,
-        version: file.version,
-        change: ContentChange::nothing(),
-    };
+    let separate =
+        |ino| ExtendedOp::SeparateExtents { ino, version: torchfs_core::Version(0), change: ContentChange::nothing() };
     rows!(Op(ExtendedOp) {
         Publish(PublishOp::File(_)) => [
             (WRITE, publication(create)),
@@ -516,7 +513,10 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
         ExtendedOp::RevertToOrigin { .. } => [
             ([STALE, NO, NO, NO], ExtendedOp::RevertToOrigin { ino: at.file.ino, version: torchfs_core::Version(0) }),
         ],
-        ExtendedOp::SeparateExtents { .. } => [(WRITE, separate(&at.file)), (NOWHERE, separate(&at.frozen))],
+        ExtendedOp::SeparateExtents { .. } => [
+            ([STALE, NO, NO, NO], separate(at.file.ino)),
+            (NOWHERE, separate(at.frozen.ino)),
+        ],
         ExtendedOp::RecordFileHashes(..) => [
             (ANYWHERE, ExtendedOp::RecordFileHashes(torchfs_core::StripeId(1), Default::default())),
         ],
