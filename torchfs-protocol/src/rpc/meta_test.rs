@@ -578,6 +578,16 @@ async fn the_pool_waits_for_a_handshake_behind_a_full_link_unless_the_node_is_do
     assert!(error.to_string().starts_with("storage node 2 cannot be reached within"), "{error}");
 }
 
+#[tokio::test]
+async fn the_pool_blames_no_storage_node_for_a_late_map() {
+    let fixture = Fixture::start(1).await;
+    let meta = Arc::new(MetaClient::connect(fixture.addrs(), Endpoint::default()).await.expect("connects"));
+    fixture.set(0, Behaviour::Mute);
+    let pool = StorePool::new(meta, Endpoint::of_cluster(CLUSTER));
+    let error = reach(&pool, NodeId(1)).await.expect_err("has no address");
+    assert!(error.is_busy(), "{error}");
+}
+
 /// A client with an outdated map must not write one node's shards to another.
 #[tokio::test]
 async fn the_pool_is_not_fooled_by_nodes_that_change_addresses() {

@@ -84,13 +84,15 @@ impl StorePool {
             sleep(CONNECT_DEADLINE).await;
             // Without an answer, the last known state counts.
             drop(timeout(REFRESH_INTERVAL, self.refresh()).await);
-            if let Some((state, client)) = self.member(node) {
-                let deadline = if state == NodeState::Down { CONNECT_DEADLINE } else { SHARD_DEADLINE };
-                let silence = client.last_progress().map_or(began, |last| last.max(began)).elapsed();
-                // The lookup of a name has its own deadline.
-                if silence < deadline || is_first_lookup_recent(client.addr()) {
-                    continue;
-                }
+            let Some((state, client)) = self.member(node) else {
+                // The node is not at fault, so writers try again.
+                return Error::busy(format!("metadata is slow to send the address of storage node {node}"));
+            };
+            let deadline = if state == NodeState::Down { CONNECT_DEADLINE } else { SHARD_DEADLINE };
+            let silence = client.last_progress().map_or(began, |last| last.max(began)).elapsed();
+            // The lookup of a name has its own deadline.
+            if silence < deadline || is_first_lookup_recent(client.addr()) {
+                continue;
             }
             let message = format!("storage node {node} cannot be reached within {} s", began.elapsed().as_secs());
             return Error::new(ErrorKind::Unavailable, message);
