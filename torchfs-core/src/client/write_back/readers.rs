@@ -24,7 +24,7 @@ impl ChangeQueue {
 
         let may_have_scopes = match self.session.scope_directories().await {
             Err(error) if error.kind() == ErrorKind::Unsupported => true,
-            // Earlier releases do not announce new tokens.
+            // Below format level 14, the leader may not report new tokens as changes.
             directories => !directories?.is_empty() || self.session.format_level().await? < Some(FORMAT_LEVEL_0_8),
         };
         let scopes = &mut self.state.lock().scopes;
