@@ -41,7 +41,7 @@ async fn get(client: &Client, path: &RemotePath) -> CommandResult {
     let (profile, own) = client.namespace().profile(attr.ino).await?;
     // The record of a file has the code of its creation.
     let profile =
-        if attr.kind == FileKind::Directory { profile } else { client.namespace().present_profile(attr.ino).await? };
+        if attr.kind == FileKind::Directory { profile } else { client.namespace().content_profile(attr.ino).await? };
     let source = |own| if own { "set here" } else { "inherited" };
     let mut out = output::stdout();
     writeln!(out, "{profile} ({})", source(own))?;

@@ -98,7 +98,7 @@ impl Namespace {
     /// Whether the cluster has [`PublishOp`].
     pub fn can_publish(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            if self.publishes.get().is_none() && self.format_level().await? >= Some(FORMAT_LEVEL_0_5) {
+            if self.publishes.get().is_none() && self.format_level().await? >= FORMAT_LEVEL_0_5 {
                 self.publishes.get_or_init(|| ());
             }
             Ok(self.publishes.get().is_some())

@@ -22,7 +22,7 @@ impl StripeIo {
             return Ok(());
         }
         let hashes = offload(stripe.shape.data_bytes as usize, move || FileHashes::of(&contents)).await?;
-        if hashes.files() == 0 || self.shared.meta.format_level().await?.is_none() {
+        if hashes.files() == 0 {
             return Ok(());
         }
         self.shared.meta.apply_for_done(ExtendedOp::RecordFileHashes(stripe.id, hashes).into()).await

@@ -29,7 +29,7 @@ impl MetaSession {
     /// [`AddedOp::CreateOrigin`]. If the origin exists, nothing is sent that needs an administrator.
     ///
     /// # Errors
-    /// `PermissionDenied` for other roles. `Unsupported` until all metadata nodes are upgraded.
+    /// `PermissionDenied` for other roles.
     pub async fn create_origin(&self, origin: OriginRecord) -> Result<OriginId> {
         let id = origin.id();
         match self.origin(id).await {
@@ -73,11 +73,8 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn origin_totals(&self) -> Result<OriginTotals> {
-        match self.query_extended(ExtendedQuery::OriginTotals).await {
-            // A leader of a release without origins has no such files.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(OriginTotals::default()),
-            answer => expect_variant!(answer?, ExtendedAnswer::OriginTotals(totals) => totals),
-        }
+        let answer = self.query_extended(ExtendedQuery::OriginTotals).await?;
+        expect_variant!(answer, ExtendedAnswer::OriginTotals(totals) => totals)
     }
 
     /// [`AddedQuery::WriteBack`]. It does not wait for queued changes.
@@ -85,17 +82,14 @@ impl MetaSession {
     /// # Errors
     /// The error of the query.
     pub async fn write_back_setting(&self, ino: InodeId) -> Result<WriteBackSetting> {
-        match self.query_extended(ExtendedQuery::WriteBack(ino)).await {
-            // A leader of a release without write-back.
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteBackSetting::default()),
-            answer => expect_variant!(answer?, ExtendedAnswer::WriteBack(setting) => setting),
-        }
+        let answer = self.query_extended(ExtendedQuery::WriteBack(ino)).await?;
+        expect_variant!(answer, ExtendedAnswer::WriteBack(setting) => setting)
     }
 
     /// [`AddedQuery::Holders`].
     ///
     /// # Errors
-    /// `NotFound` from a leader of an earlier release, or the error of the query.
+    /// The error of the query.
     pub async fn delegation_holders(&self) -> Result<Vec<DelegationHolder>> {
         let answer = self.query_extended(ExtendedQuery::Holders).await?;
         expect_variant!(answer, ExtendedAnswer::Holders(holders) => holders)
@@ -104,14 +98,14 @@ impl MetaSession {
     /// [`AddedQuery::IsDelegated`].
     ///
     /// # Errors
-    /// `NotFound` from a leader of an earlier release, or the error of the query.
+    /// The error of the query.
     #[doc(hidden)]
     pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
         let answer = self.query_extended(ExtendedQuery::IsDelegated(delegation)).await?;
         expect_variant!(answer, ExtendedAnswer::IsDelegated(exists) => exists)
     }
 
-    /// [`ExtendedQuery::TreeTotals`] for any number of directories. Metadata of earlier releases has no totals.
+    /// [`ExtendedQuery::TreeTotals`] for any number of directories.
     ///
     /// # Errors
     /// The error of a query.
@@ -119,44 +113,36 @@ impl MetaSession {
     pub async fn tree_totals(&self, directories: &[InodeId]) -> Result<Vec<Option<TreeTotals>>> {
         let mut totals = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
-            match self.query_extended(ExtendedQuery::TreeTotals(page.to_vec())).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
-                answer => totals.extend(expect_variant!(answer?, ExtendedAnswer::TreeTotals(page) => page)?),
-            }
+            let answer = self.query_extended(ExtendedQuery::TreeTotals(page.to_vec())).await?;
+            totals.extend(expect_variant!(answer, ExtendedAnswer::TreeTotals(page) => page)?);
         }
         Ok(totals)
     }
 
-    /// [`ExtendedQuery::WriteRoom`]. Metadata of earlier releases tells only the quotas.
+    /// [`ExtendedQuery::WriteRoom`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
     pub async fn write_room(&self, ino: InodeId, profile: Profile, bytes: u64) -> Result<WriteRoom> {
-        match self.query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                Ok(WriteRoom { quota: self.quota_room(ino).await?.bytes, ..WriteRoom::default() })
-            }
-            answer => expect_variant!(answer?, ExtendedAnswer::WriteRoom(room) => room),
-        }
+        let answer = self.query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await?;
+        expect_variant!(answer, ExtendedAnswer::WriteRoom(room) => room)
     }
 
-    /// [`ExtendedQuery::QuotaRoom`]. Metadata of earlier releases has no quotas.
+    /// [`ExtendedQuery::QuotaRoom`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
     pub async fn quota_room(&self, directory: InodeId) -> Result<QuotaRoom> {
-        match self.query_extended(ExtendedQuery::QuotaRoom(directory)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(QuotaRoom::default()),
-            answer => expect_variant!(answer?, ExtendedAnswer::QuotaRoom(room) => room),
-        }
+        let answer = self.query_extended(ExtendedQuery::QuotaRoom(directory)).await?;
+        expect_variant!(answer, ExtendedAnswer::QuotaRoom(room) => room)
     }
 
     /// All pages of [`ExtendedQuery::Quotas`].
     ///
     /// # Errors
-    /// `Unsupported` until all metadata nodes are upgraded, or the error of a query.
+    /// The error of a query. `Unsupported` for the client of a subdirectory.
     #[doc(hidden)]
     pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
         let mut quotas: Vec<QuotaUsage> = Vec::new();
@@ -170,7 +156,7 @@ impl MetaSession {
         }
     }
 
-    /// [`ExtendedQuery::SnapshotUsage`] for any number of directories. Metadata of earlier releases has no answers.
+    /// [`ExtendedQuery::SnapshotUsage`] for any number of directories.
     ///
     /// # Errors
     /// The error of a query.
@@ -178,10 +164,8 @@ impl MetaSession {
     pub async fn snapshot_usage(&self, directories: &[InodeId]) -> Result<Vec<Option<super::SnapshotUsage>>> {
         let mut all = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
-            match self.query_extended(ExtendedQuery::SnapshotUsage(page.to_vec())).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(vec![None; directories.len()]),
-                answer => all.extend(expect_variant!(answer?, ExtendedAnswer::SnapshotUsage(page) => page)?),
-            }
+            let answer = self.query_extended(ExtendedQuery::SnapshotUsage(page.to_vec())).await?;
+            all.extend(expect_variant!(answer, ExtendedAnswer::SnapshotUsage(page) => page)?);
         }
         Ok(all)
     }
@@ -189,53 +173,47 @@ impl MetaSession {
     /// [`ExtendedQuery::FileDirectory`].
     ///
     /// # Errors
-    /// The error of the query. `Unsupported` below format level 10.
+    /// The error of the query.
     #[doc(hidden)]
     pub async fn file_directory(&self, file: InodeId) -> Result<Option<InodeId>> {
         let answer = self.query_extended(ExtendedQuery::FileDirectory(file)).await?;
         expect_variant!(answer, ExtendedAnswer::FileDirectory(directory) => directory)
     }
 
-    /// [`ExtendedQuery::FormatLevel`]. `None` below level 11.
+    /// [`ExtendedQuery::FormatLevel`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
-    pub async fn format_level(&self) -> Result<Option<u32>> {
-        match self.query_extended(ExtendedQuery::FormatLevel).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => expect_variant!(answer?, ExtendedAnswer::FormatLevel(level) => Some(level)),
-        }
+    pub async fn format_level(&self) -> Result<u32> {
+        let answer = self.query_extended(ExtendedQuery::FormatLevel).await?;
+        expect_variant!(answer, ExtendedAnswer::FormatLevel(level) => level)
     }
 
-    /// [`ExtendedQuery::FailedSave`]. Metadata of earlier releases has no marks.
+    /// [`ExtendedQuery::FailedSave`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
     pub async fn failed_save(&self, file: InodeId) -> Result<Option<FailedSave>> {
-        match self.query_extended(ExtendedQuery::FailedSave(file)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => expect_variant!(answer?, ExtendedAnswer::FailedSave(save) => save),
-        }
+        let answer = self.query_extended(ExtendedQuery::FailedSave(file)).await?;
+        expect_variant!(answer, ExtendedAnswer::FailedSave(save) => save)
     }
 
-    /// [`ExtendedQuery::Successor`]. Metadata of earlier releases publishes no new inodes.
+    /// [`ExtendedQuery::Successor`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
     pub async fn successor(&self, file: InodeId) -> Result<Option<InodeId>> {
-        match self.query_extended(ExtendedQuery::Successor(file)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => expect_variant!(answer?, ExtendedAnswer::Successor(file) => file),
-        }
+        let answer = self.query_extended(ExtendedQuery::Successor(file)).await?;
+        expect_variant!(answer, ExtendedAnswer::Successor(file) => file)
     }
 
     /// [`ExtendedQuery::ScopeDirectories`].
     ///
     /// # Errors
-    /// The error of the query. `Unsupported` below format level 10.
+    /// The error of the query.
     #[doc(hidden)]
     pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
         let answer = self.query_extended(ExtendedQuery::ScopeDirectories).await?;
@@ -245,7 +223,7 @@ impl MetaSession {
     /// [`ExtendedQuery::Machines`].
     ///
     /// # Errors
-    /// The error of the query; `Unsupported` with metadata of earlier releases.
+    /// The error of the query.
     #[doc(hidden)]
     pub async fn machine_health(&self) -> Result<MachineHealth> {
         let answer = self.query_extended(ExtendedQuery::Machines).await?;
@@ -255,22 +233,20 @@ impl MetaSession {
     /// [`ExtendedQuery::UnhashedStripes`].
     ///
     /// # Errors
-    /// The error of the query; `Unsupported` with metadata of earlier releases.
+    /// The error of the query.
     #[doc(hidden)]
     pub async fn unhashed_stripes(&self) -> Result<Option<u64>> {
         let answer = self.query_extended(ExtendedQuery::UnhashedStripes).await?;
         expect_variant!(answer, ExtendedAnswer::UnhashedStripes(stripes) => stripes)
     }
 
-    /// [`ExtendedQuery::TokenDescriptions`]. Metadata of earlier releases has none.
+    /// [`ExtendedQuery::TokenDescriptions`].
     ///
     /// # Errors
     /// The error of the query.
     #[doc(hidden)]
     pub async fn token_descriptions(&self) -> Result<BTreeMap<TokenId, TokenDescription>> {
-        match self.query_extended(ExtendedQuery::TokenDescriptions).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(BTreeMap::new()),
-            answer => expect_variant!(answer?, ExtendedAnswer::TokenDescriptions(all) => all.into_iter().collect()),
-        }
+        let answer = self.query_extended(ExtendedQuery::TokenDescriptions).await?;
+        expect_variant!(answer, ExtendedAnswer::TokenDescriptions(all) => all.into_iter().collect())
     }
 }

@@ -1,4 +1,4 @@
-//! The methods of [`MetaSession`] for each [`MaintenanceQuery`]. Below format level 11, the queries fail with `Unsupported`.
+//! The methods of [`MetaSession`] for each [`MaintenanceQuery`].
 
 use super::maintenance::{
     ChangeAuthor, ClusterOverview, EarlyExpiry, LAYOUTS_MAX, LostEntries, MaintenanceAnswer, MaintenanceOp,
@@ -76,34 +76,19 @@ impl MetaSession {
         expect_variant!(answer, MaintenanceAnswer::StripeCopies(copies) => copies)
     }
 
-    /// Below format level 12, no stripe has forwards.
     pub async fn stripe_fates(&self, stripes: Vec<(StripeId, Option<ShardHash>)>) -> Result<Vec<StripeFate>> {
-        let ids: Vec<StripeId> = stripes.iter().map(|(id, _)| *id).collect();
-        match self.inquire(MaintenanceQuery::StripeFates(stripes)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                let fate = |condition| StripeFate { condition, forwards: Vec::new(), targets: Vec::new() };
-                Ok(self.stripe_conditions(&ids).await?.into_iter().map(fate).collect())
-            }
-            answer => expect_variant!(answer?, MaintenanceAnswer::StripeFates(fates) => fates),
-        }
+        let answer = self.inquire(MaintenanceQuery::StripeFates(stripes)).await?;
+        expect_variant!(answer, MaintenanceAnswer::StripeFates(fates) => fates)
     }
 
-    /// Below format level 12, any stripe counts as part of a backup, if there is one.
     pub async fn backup_boundary(&self) -> Result<StripeId> {
-        match self.inquire(MaintenanceQuery::BackupBoundary).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                Ok(StripeId(self.overview().await?.backup.map_or(0, |_| u64::MAX)))
-            }
-            answer => expect_variant!(answer?, MaintenanceAnswer::BackupBoundary(boundary) => boundary),
-        }
+        let answer = self.inquire(MaintenanceQuery::BackupBoundary).await?;
+        expect_variant!(answer, MaintenanceAnswer::BackupBoundary(boundary) => boundary)
     }
 
-    /// Below format level 13, no directory remembers any.
     pub async fn lost_entries(&self, directory: InodeId) -> Result<Option<LostEntries>> {
-        match self.inquire(MaintenanceQuery::LostEntries(directory)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => expect_variant!(answer?, MaintenanceAnswer::LostEntries(lost) => lost),
-        }
+        let answer = self.inquire(MaintenanceQuery::LostEntries(directory)).await?;
+        expect_variant!(answer, MaintenanceAnswer::LostEntries(lost) => lost)
     }
 
     pub async fn staged_below(&self, directory: InodeId) -> Result<Option<Vec<InodeId>>> {
@@ -187,14 +172,6 @@ impl MetaSession {
     pub async fn content_profile(&self, ino: InodeId) -> Result<Profile> {
         let answer = self.inquire(MaintenanceQuery::ContentProfile(ino)).await?;
         expect_variant!(answer, MaintenanceAnswer::ContentProfile(profile) => profile)
-    }
-
-    /// [`MetaSession::content_profile`] at any format level. Below 11, files and snapshots keep the code of their creation.
-    pub async fn present_profile(&self, ino: InodeId) -> Result<Profile> {
-        match self.content_profile(ino).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(self.profile(ino).await?.0),
-            profile => profile,
-        }
     }
 
     pub async fn file_profiles(&self, files: Vec<InodeId>) -> Result<Vec<Option<Profile>>> {

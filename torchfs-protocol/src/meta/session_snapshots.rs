@@ -1,11 +1,11 @@
-//! The methods of [`MetaSession`] for snapshots. They fail with `Unsupported` until all metadata nodes are upgraded.
+//! The methods of [`MetaSession`] for snapshots.
 
 use super::session::{expect_variant, unexpected};
 use super::{
     ContentHash, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, FROZEN_HASHES_MAX, MetaSession, Name,
     SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotIndex, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
 };
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::ids::InodeId;
 
 #[doc(hidden)]
@@ -32,17 +32,14 @@ impl MetaSession {
         expect_variant!(response, ExtendedResponse::SnapshotBegun(number) => number)
     }
 
-    /// Adds their [details](SnapshotQuery::Details) to snapshots. Below format level 10, no snapshot has any.
+    /// Adds their [details](SnapshotQuery::Details) to snapshots.
     ///
     /// # Errors
     /// The error of a query.
     pub async fn add_snapshot_details(&self, snapshots: &mut [SnapshotInfo]) -> Result<()> {
         for page in snapshots.chunks_mut(SNAPSHOT_DETAILS_MAX) {
             let query = SnapshotQuery::Details(page.iter().map(|snapshot| snapshot.number).collect());
-            let all = match self.query_snapshots(query).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
-                answer => expect_variant!(answer?, SnapshotAnswer::Details(all) => all)?,
-            };
+            let all = expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Details(all) => all)?;
             for (snapshot, details) in page.iter_mut().zip(all) {
                 snapshot.set_details(details.unwrap_or_default());
             }
@@ -58,24 +55,19 @@ impl MetaSession {
         expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Snapshots(found) => found)
     }
 
-    /// [`SnapshotQuery::Index`]. Below format level 10, no snapshot has one.
+    /// [`SnapshotQuery::Index`].
     ///
     /// # Errors
     /// The error of the query.
     pub async fn snapshot_index(&self, directory: InodeId) -> Result<SnapshotIndex> {
-        match self.query_snapshots(SnapshotQuery::Index(directory)).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                let found = self.find_snapshots(SnapshotQuery::OfDirectory(directory)).await?.pop().ok_or(error)?;
-                Ok(SnapshotIndex { id: found.id(), is_indexed: false, file: None })
-            }
-            answer => expect_variant!(answer?, SnapshotAnswer::Index(index) => *index),
-        }
+        let answer = self.query_snapshots(SnapshotQuery::Index(directory)).await?;
+        expect_variant!(answer, SnapshotAnswer::Index(index) => *index)
     }
 
     /// [`ExtendedQuery::SnapshotSource`].
     ///
     /// # Errors
-    /// The error of the query. `Unsupported` below format level 10.
+    /// The error of the query.
     pub async fn snapshot_source(&self, directory: InodeId) -> Result<InodeId> {
         let answer = self.query_extended(ExtendedQuery::SnapshotSource(directory)).await?;
         expect_variant!(answer, ExtendedAnswer::SnapshotSource(source) => source)
@@ -95,15 +87,12 @@ impl MetaSession {
         }
     }
 
-    /// [`SnapshotQuery::Totals`]. Metadata of earlier releases has no snapshots.
+    /// [`SnapshotQuery::Totals`].
     ///
     /// # Errors
     /// The error of the query.
     pub async fn snapshot_totals(&self) -> Result<SnapshotTotals> {
-        match self.query_snapshots(SnapshotQuery::Totals).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(SnapshotTotals::default()),
-            answer => expect_variant!(answer?, SnapshotAnswer::Totals(totals) => totals),
-        }
+        expect_variant!(self.query_snapshots(SnapshotQuery::Totals).await?, SnapshotAnswer::Totals(totals) => totals)
     }
 
     /// [`SnapshotQuery::Hashes`] for any number of files.

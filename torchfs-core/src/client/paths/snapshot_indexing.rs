@@ -72,7 +72,7 @@ impl Client {
                 Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
                 _ => {}
             }
-            let profile = self.namespace().present_profile(root).await?;
+            let profile = self.namespace().content_profile(root).await?;
             let (client, stripe_bytes) = (self.for_upload(), content_bytes_per_stripe(profile) as usize);
             let (sender, _retention) = (StripeSender::new(&client, profile), client.retain_uncommitted());
             Ok(Some(IndexBuild {

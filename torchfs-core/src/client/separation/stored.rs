@@ -92,7 +92,7 @@ impl Client {
             let TreeSurvey { uses, mut newest_stripes } = survey;
             let mixed = uses.into_mixed(self.stripes()).await.map_err(name_the_way_out)?;
             progress.bytes_total.fetch_add(mixed.iter().map(StripeUse::used_bytes).sum(), Relaxed);
-            let op = if self.meta().format_level().await? >= Some(FORMAT_LEVEL_0_8) { separation } else { plain_move };
+            let op = if self.meta().format_level().await? >= FORMAT_LEVEL_0_8 { separation } else { plain_move };
             for some in mixed.chunks(TRIMS_AT_ONCE) {
                 all_succeed(join_all(some.iter().map(|used| self.leave_stripe(used, op))).await)
                     .map_err(name_the_way_out)?;

@@ -4,7 +4,7 @@
 
 use super::ChangeQueue;
 use super::state::QueueState;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::ids::InodeId;
 use crate::meta::{ChangedObject, FORMAT_LEVEL_0_8, WRITE_BACK_INODE, WatchAnswer};
 
@@ -22,11 +22,9 @@ impl ChangeQueue {
             state.scopes.generation
         };
 
-        let may_have_scopes = match self.session.scope_directories().await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => true,
-            // Below format level 14, the leader may not report new tokens as changes.
-            directories => !directories?.is_empty() || self.session.format_level().await? < Some(FORMAT_LEVEL_0_8),
-        };
+        // Below format level 14, the leader may not report new tokens as changes.
+        let may_have_scopes = !self.session.scope_directories().await?.is_empty()
+            || self.session.format_level().await? < FORMAT_LEVEL_0_8;
         let scopes = &mut self.state.lock().scopes;
         if scopes.generation != generation {
             return Ok(true);
