@@ -227,13 +227,6 @@ pub use torchfs_protocol::{layout, placement, settings};
 #[cfg(feature = "cluster")]
 pub use torchfs_protocol::{meta, security, shard};
 
-// Names of an earlier release.
-#[cfg(feature = "cache")]
-mod deprecated;
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use deprecated::prefetch;
-
 // Modules whose items are at the top of this crate, or are not part of its interface.
 #[cfg(feature = "cluster")]
 use torchfs_protocol::gather;

@@ -58,13 +58,11 @@ impl ImportGraph {
     }
 }
 
-/// The module in a file. `None` for tests, for files outside of `src`, and for `deprecated`: its names wrap the modules
-/// that re-export them at their old paths.
+/// The module in a file. `None` for tests, and for files outside of `src`.
 fn module_of(path: &str) -> Option<ModulePath> {
     let (member, inner) = path.strip_suffix(".rs")?.split_once("/src/")?;
     let names = inner.split('/').filter(|name| !["lib", "main", "mod"].contains(name));
-    (!is_test(path) && !inner.starts_with("deprecated"))
-        .then(|| [member].into_iter().chain(names).map(str::to_owned).collect())
+    (!is_test(path)).then(|| [member].into_iter().chain(names).map(str::to_owned).collect())
 }
 
 /// Whether a file contains only tests.

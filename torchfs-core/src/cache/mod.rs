@@ -91,8 +91,6 @@ mod warm;
 mod waste;
 mod writers;
 
-#[doc(hidden)]
-pub use crate::deprecated::cache_items::*;
 pub use ahead::{BatchLimits, PendingFetch};
 pub(crate) use backoff::{BackoffLedger, BackoffReport, EpochReach, FileTrial, PrefetchBackoff, ReadTally};
 pub(crate) use builder::CACHE_BYTES_DEFAULT;

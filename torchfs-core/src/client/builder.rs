@@ -260,13 +260,6 @@ impl ClientBuilder {
         self
     }
 
-    #[doc(hidden)]
-    #[deprecated = "use `patience`"]
-    #[must_use]
-    pub fn waits_to_connect(self) -> Self {
-        self.taking_over(Takeover { cluster: None, refusals: tokio::sync::watch::Sender::default() })
-    }
-
     /// Reports a lost write-back queue also if the disk of the cache has lost its dirty marker.
     #[doc(hidden)]
     #[must_use]

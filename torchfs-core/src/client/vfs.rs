@@ -11,7 +11,7 @@ use crate::ids::{FileKey, InodeId, Version};
 use crate::meta::{
     Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, MetaQuery, Name, NewInode, QueryReply, RenameMode,
 };
-use crate::namespace::{LockTable, staging_name};
+use crate::namespace::staging_name;
 use crate::policy::{DataFile, OrderName};
 use futures::stream::BoxStream;
 use std::ops::Range;
@@ -253,65 +253,5 @@ impl Client {
     #[must_use]
     pub fn vfs(&self) -> Vfs<'_> {
         Vfs { client: self }
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `File::lock`, or `client.namespace().locks`"]
-    pub fn locks(&self) -> &Arc<LockTable> {
-        self.namespace().locks()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().create_inode`"]
-    pub async fn create_inode(
-        &self,
-        parent: InodeId,
-        name: Name,
-        inode: NewInode,
-        if_exists: IfExists,
-    ) -> Result<File> {
-        self.vfs().create_inode(parent, name, inode, if_exists).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().create_unnamed`"]
-    pub async fn create_unnamed(&self, directory: InodeId, inode: NewInode) -> Result<File> {
-        self.vfs().create_unnamed(directory, inode).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().set_attr_inode`"]
-    pub async fn set_attr_inode(&self, ino: InodeId, change: AttrChange) -> Result<Attr> {
-        self.vfs().set_attr_inode(ino, change).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().name_removed`"]
-    pub async fn name_removed(&self, ino: InodeId) {
-        self.vfs().name_removed(ino).await;
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().listed`"]
-    pub fn listed(&self, first: u64, entries: &[DirEntry]) {
-        self.vfs().listed(first, entries);
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().with_content`"]
-    pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
-        self.vfs().with_content(file, use_content)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().request_answered`"]
-    pub fn request_answered(&self, request: &AnsweredRequest) {
-        self.vfs().request_answered(request);
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `client.vfs().cluster_inode`"]
-    pub fn cluster_inode(&self, ino: InodeId) -> InodeId {
-        self.vfs().cluster_inode(ino)
     }
 }

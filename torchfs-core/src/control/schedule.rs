@@ -9,7 +9,7 @@ use super::order_text::{OrderRequest, parse_request};
 use crate::UserCredentials;
 use crate::blocking::blocking;
 use crate::cache::{EpochReads, with_caller};
-use crate::client::{AnnouncedOrder, Client, EpochOrder, IndexOrder, RecordOrder};
+use crate::client::{AnnouncedOrder, Client, EpochOrder, RecordOrder};
 use crate::policy::OrderName;
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -209,20 +209,6 @@ impl ScheduleFile {
     ) -> Result<AnnouncedOrder> {
         let name = (order.name().clone(), order.continues());
         self.announce_without_text(client, open, name, terms, client.announce_records(order)).await
-    }
-
-    /// As [`ScheduleFile::announce_records`], for the files of a listing.
-    #[doc(hidden)]
-    #[deprecated = "use `announce_without_text`"]
-    pub async fn announce_indices(
-        &self,
-        client: &Client,
-        open: &OrderInput,
-        order: IndexOrder,
-        terms: OrderTerms,
-    ) -> Result<AnnouncedOrder> {
-        let name = (order.name.clone(), order.continues);
-        self.announce_without_text(client, open, name, terms, client.announce_indices(order)).await
     }
 
     /// Makes the orders of a name, which `announce` adds to, those of an input.

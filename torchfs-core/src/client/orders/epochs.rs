@@ -4,10 +4,8 @@
 
 use super::catalog::{Catalog, Named, Scope};
 use super::entries::{AnnouncedOrder, OrderPlace, PathList, check_epoch, check_rank, directory_of, rank_share};
-use super::file_listing::DatasetListing;
 use super::file_table::FileTable;
 use super::records::EntryList;
-use crate::AsPath;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::Client;
@@ -278,20 +276,6 @@ impl Client {
     /// - other errors of metadata
     pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
         self.announce_boxed(order).await
-    }
-
-    /// The paths that [`EpochOrder::indices`] numbers below a directory. A [dataset](Client::dataset) needs no such list.
-    ///
-    /// # Errors
-    /// `NotFound`, `NotDirectory`, or other errors of metadata.
-    #[deprecated = "use `SampleSet::describe`, and `Sampler::custom` for an order of your own"]
-    pub fn indexed_files<F>(&self, directory: impl AsPath<F>) -> BoxFuture<'_, Result<PathList>> {
-        let directory = directory.path_bytes().to_vec();
-        self.home().boxed(async move {
-            let listing = self.list_files(&directory).await?;
-            let path = move |listing: &DatasetListing, at| [b"/", listing.root(), &listing.get(at).1.concat()].concat();
-            blocking(move || Ok((0..listing.count()).map(|at| path(&listing, at)).collect())).await
-        })
     }
 
     /// The table that an order of indices shares with the datasets of its snapshot. It has no permissions, so it serves no named

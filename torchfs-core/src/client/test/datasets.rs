@@ -77,9 +77,6 @@ async fn a_directory_has_the_same_samples_live_in_a_snapshot_and_by_its_index() 
         assert_eq!(described(&client, source.clone()).await, classes, "{root}");
         assert_eq!(client.dataset(source).await.unwrap().classes(), ["a", "a-b", "b", "c0", "c1", "c2"]);
         assert_eq!(client.dataset(Source::files(root)).await.unwrap().len(), 127);
-        #[expect(deprecated, reason = "it must keep working")]
-        let listed = client.indexed_files(root).await.unwrap();
-        assert_eq!(listed.len(), 127);
     }
 }
 

@@ -234,13 +234,6 @@ impl Upload {
         self.client.clone().commit_uploads(vec![self]).await.remove(0)
     }
 
-    #[doc(hidden)]
-    #[deprecated = "use `publish`"]
-    pub fn commit_at<'a>(&'a mut self, path: &'a [u8], replaced: Option<FileKey>) -> BoxFuture<'a, Result<Attr>> {
-        let condition = replaced.map_or(PublishCondition::Always, PublishCondition::Unchanged);
-        self.publish(path, PublishOptions { condition, ..PublishOptions::default() })
-    }
-
     /// [`Upload::commit`] with a condition and attributes, under a path that need not be that of the beginning. It makes no
     /// directory and is never queued. After a refusal, the caller may call it again.
     ///
