@@ -1,5 +1,8 @@
-//! Decides which calls a refused or lost queue fails: those of its jobs, and those in its directories. So success means
-//! stored, no marker overtakes its data, and other work goes on without a person.
+//! Decides which calls fail while a refused or lost queue is unresolved.
+//!
+//! Programs rely on the order of their changes: a marker file such as `_SUCCESS` implies that the data before it is
+//! stored. So a change or a sync fails if it could depend on missing changes: if it comes from the same job, or affects
+//! their files or directories. Unrelated work continues without `torchfs recover`.
 
 use super::job::Job;
 use super::reach::LossReach;

@@ -1,4 +1,4 @@
-//! [`QueuedChange`]: one entry of a write-back queue.
+//! [`QueuedChange`]: one acknowledged operation in the write-back queue, with its content and its predicted attributes.
 
 use crate::ids::{InodeId, Version};
 use crate::meta::{Attr, MetaOp, Name, Timestamp};

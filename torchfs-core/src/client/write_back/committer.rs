@@ -1,4 +1,8 @@
-//! Commits the sequences of the queue, one after the other: first their content as packed stripes, then one request.
+//! The background loop that commits the queue, one sequence at a time and the oldest first.
+//!
+//! It packs the contents of a sequence into shared stripes, and writes them to storage nodes. Then it sends all
+//! operations as one atomic request. A sequence stays in the queue until the response arrives, so queries always find
+//! its changes: in the queue, or in the session's cache. After an error, [`refusal`](super::refusal) takes over.
 
 mod slow_upload;
 

@@ -1,4 +1,7 @@
-//! Where the contents of queued changes belong, in terms of inodes that metadata knows already.
+//! Maps each queued change to an existing inode that stands for its location in the tree.
+//!
+//! Contents may share a stripe only if the same tokens can read them, and metadata decides that by inode. A file or
+//! directory that is only queued is unknown there, so its nearest committed ancestor takes its place.
 
 use super::change::QueuedChange;
 use crate::ids::InodeId;

@@ -1,4 +1,8 @@
-//! Sends the changes that are not queued. Each waits for the queue before it, and keeps the queue from contradicting it.
+//! Sends the changes that cannot be queued directly to metadata.
+//!
+//! Such a request first waits until the queue is committed, which keeps the order of all changes. While it is in
+//! flight, it is registered in the queue's state, and changes that could conflict with it wait. If it invalidates what
+//! the client knows about delegated directories, or its outcome is unknown, the delegation is returned.
 
 use super::ChangeQueue;
 use super::admission::touched_inodes;

@@ -1,4 +1,6 @@
-//! Puts the content of small new files into the queue.
+//! The entry points that put the content of a small new file into the queue: a close, and a create with content.
+//!
+//! Only the whole first content of a file is queued, up to `PACK_BYTES_MAX`. Any other write needs an ordinary commit.
 
 use super::ChangeQueue;
 use super::predict::FirstContent;

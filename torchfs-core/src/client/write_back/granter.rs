@@ -1,4 +1,8 @@
-//! Asks for delegations and returns them. One task does both, so a caller that gives up leaves none behind.
+//! Acquires, extends and returns the delegation. A *grant* is the client's own record of it.
+//!
+//! Callers request a directory or more inode numbers through a channel, and one background loop sends these requests to
+//! metadata. So a cancelled caller cannot leak a delegation. The loop commits the queue and returns the delegation when
+//! it is recalled, idle, too old or too large.
 
 use super::ChangeQueue;
 use super::state::{Grant, HeldDirectory};

@@ -1,4 +1,7 @@
-//! [`Job`]: on whose behalf a task changes files. Mounts and agents set it, so that a refusal stays with its job.
+//! [`Job`]: a task-local identity of the programs on whose behalf a task changes files.
+//!
+//! One mount or agent queues the changes of many jobs. It sets the job around each request, so that a failed commit is
+//! reported to the job that made the changes, and does not stop unrelated ones.
 
 tokio::task_local! {
     static SOURCE: JobSource;

@@ -1,8 +1,16 @@
-//! [`ChangeQueue`]: write-back. It accepts changes in delegated directories at once, and commits them in order.
+//! [`ChangeQueue`]: write-back. It acknowledges small changes at once, and commits them to the cluster later, in order.
 //!
-//! A change flows from the namespace into the queue, and from its committer into the session below. Every other change
-//! waits for the queue, so the cluster always has a prefix of each job's changes. The queue lies on
-//! top of the session's cache, which knows only what metadata has (docs/decisions/0068-write-back.md).
+//! A *delegation* from the metadata leader makes that safe. It is this client's exclusive right to the names in some
+//! directories, and to a range of new inode numbers. Other clients wait until the leader has recalled it.
+//!
+//! 1. [`predict`] computes the response that metadata will give to an operation. The caller gets that response.
+//! 2. [`state`] appends the change to a *sequence*: a batch that one request commits atomically.
+//! 3. [`view`] shows the queued changes to this client's queries. The session's cache below has only committed state.
+//! 4. [`committer`] writes the content of the oldest sequence to storage nodes, and then commits the sequence.
+//!
+//! Every other change waits for the queue ([`direct`]), so the cluster always has a prefix of each job's changes. The
+//! queue is only in memory. If a commit fails, [`refusal`] saves the changes to disk, and [`replay`] applies them when
+//! the user runs `torchfs recover`. docs/decisions/0068-write-back.md has the reasons.
 
 mod admission;
 mod change;

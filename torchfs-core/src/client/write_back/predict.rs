@@ -1,6 +1,8 @@
-//! [`ChangePrediction`]: decides whether an operation can be queued, and computes the answer that metadata will give.
+//! [`ChangePrediction`]: decides whether an operation can be queued, and computes the response that metadata will give.
 //!
-//! It knows only operations that succeed. All others go to metadata, which has the errors.
+//! It applies the rules of the metadata state machine to the queued changes and the cached metadata, without I/O. It
+//! predicts only successes. Otherwise it returns an [`Obstacle`]: either something that the caller must first obtain,
+//! such as a delegation, or the decision to send the operation to metadata, which produces all errors.
 
 use super::change::QueuedChange;
 use super::state::{ChangeEffects, Grant, HeldDirectory, QueueState, QueuedName};

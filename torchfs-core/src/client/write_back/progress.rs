@@ -1,6 +1,7 @@
-//! [`ReplayProgress`]: the file `recover/<id>.progress`, with a record for each change that is repeated in place.
+//! [`ReplayProgress`]: the append-only log `recover/<id>.progress`, from which an interrupted replay resumes.
 //!
-//! A record follows its change. So a run that is killed leaves at most one change that is stored and not recorded.
+//! A record is synced after each change is applied. So a crash leaves at most one change that is applied and not
+//! recorded.
 
 use crate::blocking::blocking;
 use crate::client::recovery::record_frame;

@@ -1,5 +1,7 @@
-//! [`LossReach`]: what may depend on the changes of a queue that was refused or lost, and which changes of a queue
-//! depend on each other. Bookkeeping only.
+//! Dependency tracking for queued changes, without I/O.
+//!
+//! [`LossReach`] is the set of jobs, directories and files that a refused or lost queue affects. [`independent_groups`]
+//! partitions a queue by union-find into groups that can be committed without each other.
 
 use super::change::QueuedChange;
 use super::job::Job;

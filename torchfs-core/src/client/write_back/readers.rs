@@ -1,6 +1,8 @@
-//! What the client knows about the readers of files without a request.
+//! Caches which tokens with a scope can read a directory, so that queued writes and renames need no request for that.
 //!
-//! It holds only under the lease: the creation of a token with a scope waits until each client with a lease has seen it.
+//! A file must get its own stripe before it enters another scope. Most clusters have no scopes, and most renames add no
+//! reader. These facts are cached only under the lease: the creation of a token with a scope waits until each client
+//! with a lease has seen it.
 
 use super::ChangeQueue;
 use super::state::QueueState;

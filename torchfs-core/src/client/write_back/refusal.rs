@@ -1,6 +1,11 @@
-//! Queues that were refused or lost, in this process or an earlier one. They stay until a person has replayed or
-//! discarded them with `torchfs recover`. A refusal takes no changes with it that can be committed without the refused
-//! ones.
+//! Handles acknowledged changes that did not reach the cluster.
+//!
+//! If a commit fails, the queue is split into independent groups, and those that metadata still accepts are committed.
+//! The others are *refused*: they are saved in the cache directory. Changes are *lost* if saving fails too, or if their
+//! process dies. The next process detects that by the *dirty marker*, a file that is set while the queue is not empty.
+//!
+//! Both kinds stay unresolved, also across restarts, until the user replays or discards them with `torchfs recover`.
+//! [`admission`](super::admission) fails the calls that depend on them meanwhile.
 
 use super::ChangeQueue;
 use super::change::QueuedChange;

@@ -1,4 +1,7 @@
-//! [`Relocation`]: turns a saved queue into creates below another directory, one for each inode that the queue leaves.
+//! [`Relocation`]: rewrites a saved queue, so that `torchfs recover` can store its files below another directory.
+//!
+//! It computes the final state of each inode after all changes, and emits one create for each. A parent that the queue
+//! did not create becomes `directory-N`. Changes that need an inode of the original location are listed as omitted.
 
 use super::change::QueuedChange;
 use crate::error::Result;

@@ -1,7 +1,10 @@
-//! [`QueueReplay`]: repeats the changes of a saved queue when a user asks for it. It never overwrites or removes what
-//! another client has stored since, and it names each change that it leaves out.
+//! [`QueueReplay`]: applies the changes of a saved queue one by one, for `torchfs recover`.
 //!
-//! Each step recognises its own result, because a run may be killed before it has recorded the step.
+//! The delegation has ended by then, so other clients may have changed the same files. Each step compares the present
+//! inode with the expected one, and never overwrites or removes newer content. A conflict stops the replay. A conflict
+//! only in attributes skips them, and is reported at the end.
+//!
+//! Steps are idempotent, because a run may be killed between a step and its [progress record](super::progress).
 
 use super::change::QueuedChange;
 use super::destinations::destinations;

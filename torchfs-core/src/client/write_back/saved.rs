@@ -1,4 +1,7 @@
-//! The data file of a refused queue, which `torchfs recover` reads.
+//! Encodes and decodes a refused queue: the data file of its entry in the cache's `recover` directory.
+//!
+//! The file has the changes with their contents, and then the programs that made them. It is stored data, so every
+//! format that was ever written must stay readable.
 
 use super::change::QueuedChange;
 use crate::blocking::blocking;

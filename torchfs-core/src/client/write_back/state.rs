@@ -1,4 +1,10 @@
-//! [`QueueState`]: the queued changes and the delegation that protects them. Bookkeeping only.
+//! [`QueueState`]: all mutable state of the write-back queue, behind one lock and without I/O.
+//!
+//! Changes are grouped into *sequences*, which are sealed by age, count or size. Within a sequence, a later change of a
+//! file is coalesced with an earlier one where possible. Each sequence also has an overlay of the names and attributes
+//! that it changes. The limits on the queue's age and size apply backpressure, and bound what a crash loses.
+//!
+//! The state also has the client's record of its delegation ([`Grant`]), and the unresolved queues ([`QueueRefusal`]).
 
 use super::change::QueuedChange;
 use super::job::Job;

@@ -1,5 +1,7 @@
-//! Answers queries while changes are queued: from the queue, from metadata with the queue's attributes, or after the
-//! commit. Listings and content come from metadata alone.
+//! Gives the client read-your-writes consistency while changes are queued.
+//!
+//! Lookups and attributes come from the queue's overlay, or from metadata with the queued attributes on top. Any other
+//! query that a queued change affects, such as a listing or a read, waits for the commit and then goes to metadata.
 
 use super::ChangeQueue;
 use super::state::QueueState;

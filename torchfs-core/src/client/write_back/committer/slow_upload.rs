@@ -1,4 +1,7 @@
-//! What a holder does while the content of a sequence takes long: it reports progress, and notices a revocation.
+//! Keeps the delegation alive during a slow upload of a sequence's content.
+//!
+//! The leader revokes a recalled delegation whose holder makes no progress. So the client sends an empty sequence as a
+//! heartbeat while bytes are being transferred. It also polls for a revocation, which aborts the upload.
 
 use crate::client::write_back::ChangeQueue;
 use crate::error::{Error, ErrorKind};
