@@ -1,4 +1,7 @@
-//! [`HealthReport`]: derives from the state of a cluster whether its files are safe.
+//! [`HealthReport`]: turns [`HealthFindings`] into the verdict and the text of `torchfs status`, without I/O.
+//!
+//! The [`Verdict`] says whether all files are readable and fully redundant. *Reasons* name present problems. *Warnings*
+//! name future problems and those of single clients, and never change the verdict.
 
 use super::findings::HealthFindings;
 use super::{machines, repair_status, upkeep};

@@ -1,5 +1,8 @@
-//! [`StorageComparison`]: compares the shards that metadata names with those that storage nodes have. It changes
-//! nothing.
+//! [`StorageComparison`]: the part of `fsck` that compares the shards in metadata with those on the storage nodes.
+//!
+//! It pages through each node's list of shards, or reads the shards, depending on the [`CheckDepth`]. The cluster keeps
+//! running, so shards may move and files may be deleted during the check. A stripe that looks faulty is therefore
+//! fetched from metadata and compared again, before it counts. Nothing is changed or reported to the leader.
 
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, condition_by_blocks, present_records, read_shards};
 use crate::layout::Stripe;

@@ -1,4 +1,7 @@
-//! Finds bad shards by reading them. Reports nothing.
+//! Reads the shards of stripes from their storage nodes, and classifies each failure as a [`ShardFault`].
+//!
+//! A full read also recomputes the parity. If a stripe has more bad shards than parity, [`condition_by_blocks`] decides
+//! whether data is lost: that needs too many bad shards at the same block. Nothing is reported to the leader.
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};

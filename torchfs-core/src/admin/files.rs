@@ -1,4 +1,7 @@
-//! [`StoredFiles`]: the files below a path with their stripes, for all checks. [`affected_files`] is the simplest one.
+//! [`StoredFiles`]: walks a tree, and yields its files and snapshot indexes with their stripes, in bounded batches.
+//!
+//! Metadata has no index from stripes to files, so every check that names files needs this walk: `fsck`, `repair` and
+//! [`affected_files`]. A batch spans directories, so small files that share a stripe also share its requests.
 
 use super::faults::confirm_loss;
 use crate::IfFound;

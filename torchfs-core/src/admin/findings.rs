@@ -1,4 +1,6 @@
-//! [`HealthFindings`]: the state of a cluster as its nodes report it.
+//! [`HealthFindings`]: the raw results of the queries behind `torchfs status`, and the figures that follow from them.
+//!
+//! `health.rs` collects them, and `assessment.rs` derives the verdict.
 
 use super::loss::LossCheck;
 use super::peers::{ListedClient, PeerVersions, peer_text};

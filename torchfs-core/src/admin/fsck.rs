@@ -1,5 +1,8 @@
-//! [`fsck`]: finds files whose shards are missing, damaged or misplaced, or whose objects cannot be read, and says what
-//! repairs them. It changes nothing.
+//! [`fsck`]: a read-only check that finds files with missing, damaged or misplaced shards, or with unreadable origins.
+//!
+//! It walks the tree in batches, and compares the stripes of each batch with the storage nodes. A file gets the
+//! condition of its worst stripe, and a remedy. The caller pulls the findings one by one, so they do not accumulate in
+//! memory.
 
 use super::assessment::Verdict;
 use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};

@@ -1,4 +1,7 @@
-//! [`health`]: asks the nodes of a cluster for their state.
+//! [`health`]: collects the state of a cluster for `torchfs status`.
+//!
+//! A storage node that has just stopped still counts as up until its heartbeats time out, so this first waits for that.
+//! Then it queries the leader, asks the nodes that are down for their reason, and reads the stripes that may be lost.
 
 use super::assessment::HealthReport;
 use super::findings::HealthFindings;

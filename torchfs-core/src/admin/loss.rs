@@ -1,6 +1,8 @@
-//! Finds out whether stripes with too many bad shards are lost, or only damaged.
+//! Tells lost stripes from damaged ones, for `torchfs status`.
 //!
-//! Metadata knows which shards are bad, but not which of their blocks. So these stripes are read.
+//! Metadata knows which shards are bad, but not which of their blocks. A stripe with more bad shards than parity is
+//! still readable if the damage is in different blocks. So the suspect stripes are read, as many as a time limit
+//! allows.
 
 use super::faults::confirm_loss;
 use crate::meta::StripeCondition;

@@ -1,4 +1,8 @@
-//! The sentences on machines: how many may fail, what would raise that number, and how they are repaired.
+//! The parts of `torchfs status` that treat a machine as one failure domain.
+//!
+//! The leader groups storage nodes into machines, and counts how many of those may fail. This module formats that
+//! number, the advice on raising it, and the progress of repair, with one line for a machine instead of one for each
+//! node.
 
 use super::findings::HealthFindings;
 use super::repair_status::of_node;

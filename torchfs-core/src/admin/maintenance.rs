@@ -1,6 +1,9 @@
-//! Planned maintenance: whether a machine may stop, holds on its repair, and the rate of repair.
+//! Planned maintenance: checks whether a machine can stop safely, postpones the repair of its shards, and sets the rate
+//! of repair.
 //!
-//! A name is that of a machine as in `torchfs status`, its address, `rack=NAME`, or the number of a storage node.
+//! The leader computes which stripes would be unreadable without the machine, and whether metadata would keep its
+//! quorum. A *hold* keeps a long reboot from starting a repair. The target is a machine's name as in `torchfs status`,
+//! its address, `rack=NAME`, or the number of a storage node.
 
 use super::assessment::nodes_for_large_writes;
 use crate::client::Client;

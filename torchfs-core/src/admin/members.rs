@@ -1,4 +1,7 @@
-//! The members of the metadata cluster, and its backups.
+//! Lists and changes the Raft membership of the metadata nodes, and confirms a restored backup.
+//!
+//! The leader carries out each request. A new node joins as a learner, and becomes a voter when it has caught up. After
+//! a restore, storage nodes delete no shards until the confirmation, because newer metadata may still need them.
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};

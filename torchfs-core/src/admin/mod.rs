@@ -1,7 +1,11 @@
 //! Administration of a cluster: what `torchfs status`, `fsck`, `repair`, `node`, `meta`, `token` and `tls` do.
 //!
-//! Each function takes a [`Client`](crate::Client). Changes need the credentials of an administrator. Besides the errors
-//! that they name, all functions return `PermissionDenied`, and `Unavailable` if metadata does not answer.
+//! The metadata leader knows the nodes and the reported state of each shard, and directs repair. So most functions only
+//! query it, or change a setting and poll for the result. [`fsck()`] and [`repair()`] also check the storage
+//! nodes themselves, and so find damage that no node has reported yet.
+//!
+//! Most functions take a [`Client`](crate::Client). Changes need the credentials of an administrator. Besides the
+//! errors that they name, all functions return `PermissionDenied`, and `Unavailable` if metadata does not respond.
 //!
 //! ```no_run
 //! use torchfs_core::Client;

@@ -1,4 +1,8 @@
-//! Storage nodes: lists, drains, removes, scrubs and rebalances them.
+//! Administers storage nodes: lists, drains, removes, rebalances and scrubs them.
+//!
+//! A drain or a rebalancing is a flag in metadata, after which the leader assigns the moves to storage nodes. So it
+//! continues without this client, and the `wait_until_` functions only poll its progress. A scrub request goes directly
+//! to each storage node.
 
 use super::assessment::too_few_nodes;
 use super::peers::PeerVersions;

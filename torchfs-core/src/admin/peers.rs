@@ -1,4 +1,7 @@
-//! The releases of all nodes, and the connected clients.
+//! [`PeerVersions`]: which release each node and client runs, and which clients are connected.
+//!
+//! Clients and storage nodes introduce themselves when they connect to a metadata node. This module queries each
+//! metadata node for its own release, and takes the list of peers from the leader.
 
 use crate::ids::{MetaId, NodeUuid};
 use crate::meta::Status;

@@ -1,4 +1,7 @@
-//! [`FileRepair`]: reads the shards of files, reports bad ones so that the leader restores them, and waits for that.
+//! [`FileRepair`]: repairs chosen files now, instead of waiting for a scrub or for the timeout of a node that is down.
+//!
+//! The client writes no shards. It reads all shards of the files, and reports the bad ones to the leader, which has
+//! storage nodes restore them. Then it polls until each stripe is whole, and verifies it again.
 
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, WRONG_PARITY_REMEDY, confirm_loss, read_shards};
 use super::files::{StoredFile, StoredFiles, is_affected};

@@ -1,4 +1,6 @@
-//! What repair still has to do, in all and for each [`StorageNode`], and how long to wait for it.
+//! Presents the leader's progress of repair: as lines of `torchfs status`, and for each [`StorageNode`].
+//!
+//! [`RepairDeadline`] is the stall timeout of the commands that wait for a repair, a drain or a rebalancing.
 
 use super::peers::PeerVersions;
 use crate::client::Client;

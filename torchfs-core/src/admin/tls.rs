@@ -1,4 +1,8 @@
-//! Whether connections without TLS are accepted, and the replacement of the certificate authority.
+//! Sets whether connections without TLS are accepted, and rotates the cluster's certificate authority.
+//!
+//! A rotation has two steps. [`rotate_authority`] adds a new authority while the old one stays trusted, and nodes and
+//! clients renew their certificates. [`finish_rotation`] removes the old one, after checking that no node or connected
+//! client still needs it.
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};

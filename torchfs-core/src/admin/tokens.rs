@@ -1,4 +1,7 @@
-//! Tokens, with which other machines join a cluster.
+//! Creates, lists and revokes tokens: the secrets that new machines exchange for certificates.
+//!
+//! A token may have a *scope*, the directories to which its clients are limited. Those clients can read whole shards.
+//! So before the secret is returned, files of the scope that share a stripe with other files are rewritten.
 
 use crate::AsPath;
 use crate::client::Client;

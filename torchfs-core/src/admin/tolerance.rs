@@ -1,4 +1,7 @@
-//! The tolerance of a cluster: how an administrator sets it, and the sentences on what it costs.
+//! Sets the *tolerance* of a cluster, and formats it for `torchfs status`.
+//!
+//! The tolerance is the number of machines or racks that may fail without making a file unreadable. A higher one
+//! spreads shards more widely, which costs usable space if machines differ in size. The text shows that trade-off.
 
 use super::findings::HealthFindings;
 use crate::client::Client;

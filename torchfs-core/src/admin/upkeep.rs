@@ -1,4 +1,5 @@
-//! The sentences on what ages in a cluster: its backup, its certificates, its erasure codes and its deleted files.
+//! The warnings of `torchfs status` about routine upkeep: an outdated backup, an expiring certificate, files with a
+//! weaker erasure code than the root directory, and retention that was cut short for lack of space.
 
 use super::findings::HealthFindings;
 use super::tolerance::full_machines_advice;
