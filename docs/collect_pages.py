@@ -1,7 +1,7 @@
 """Checks the links and results of all Markdown files, and copies the pages of the book into the directory that is its argument.
 
 The copies keep their paths in the repository. So a link such as `../benches/README.md` works in both places.
-The book's summary also gets the decisions, from their index. Prints the redirects of moved pages, as a table of book.toml.
+The book's summary also gets the decisions, from their index.
 """
 
 from __future__ import annotations
@@ -19,15 +19,12 @@ from urllib.parse import unquote
 
 SUMMARY = Path("docs/SUMMARY.md")
 DECISION_INDEX = Path("docs/decisions/README.md")
-MOVED_PAGES = Path("docs/README.md")
 CODE_BLOCK = re.compile(r"^ *(`{3,}).*?^ *\1", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`[^`]*`")
 # `[text](target)`, and the definition `[label]: target`.
 LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)|^\[[^\]^]+\]: +(\S+)", re.MULTILINE)
 # `- [title](page)`, alone on its line.
 INDEX_ENTRY = re.compile(r"^- \[.*\]\(([^)\s]+)\)$", re.MULTILINE)
-# A row with an earlier path and a link to the page.
-MOVED_ROW = re.compile(r"^\| `(\S+\.md)` \| \[.*\]\((\S+)\) \|$", re.MULTILINE)
 # What `benches/run --write` fills in.
 RESULTS = re.compile(r"<!-- begin (\w+) -->(.*?)<!-- end \1 -->", re.DOTALL)
 
@@ -107,15 +104,6 @@ def book_summary() -> str:
     return "\n".join(lines) + "\n"
 
 
-def redirects() -> str:
-    lines = ["", "[output.html.redirect]"]
-    for earlier, link in MOVED_ROW.findall(prose(MOVED_PAGES)):
-        source = Path(earlier).with_suffix(".html")
-        target = resolved(MOVED_PAGES, link).with_suffix(".html")
-        lines.append(f'"/{source}" = "{os.path.relpath(target, source.parent)}"')
-    return "\n".join(lines)
-
-
 def copy_book(files: set[Path], directory: Path) -> None:
     for file in files:
         (directory / file).parent.mkdir(parents=True, exist_ok=True)
@@ -130,21 +118,19 @@ def main() -> None:
     links = [link for document in documents for link in relative_links(document)]
     decisions = {resolved(DECISION_INDEX, page) for page in INDEX_ENTRY.findall(prose(DECISION_INDEX))}
     pages = {link.target for link in links if link.source == SUMMARY} | decisions
-    moved = {Path(earlier) for earlier, _ in MOVED_ROW.findall(prose(MOVED_PAGES))}
 
     errors = [f"{link.source}:{link.line}: {link.target} {why}" for link in links if (why := defect(link, files, pages))]
     for document in documents:
         for name, text in RESULTS.findall(prose(document)):
             if not re.search(r"\d", text) or "This section failed" in text:
                 errors.append(f"{document} has no results of `{name}`: run `benches/run --write {name}`")
-        if SUMMARY.parent in document.parents and document not in pages | moved:
+        if SUMMARY.parent in document.parents and document not in pages:
             is_decision = document.parent == DECISION_INDEX.parent and document != DECISION_INDEX
             errors.append(f"{document} is missing from {DECISION_INDEX if is_decision else SUMMARY}")
     if errors:
         sys.exit("\n".join(errors))
     # Pages may link to other files, such as source code.
     copy_book(pages | {link.target for link in links if link.source in pages}, Path(sys.argv[1]))
-    print(redirects())
 
 
 if __name__ == "__main__":
