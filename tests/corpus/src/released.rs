@@ -27,6 +27,14 @@ impl<T: Debug, E: Debug> ReleasedBytes<T, E> {
     /// # Panics
     /// If the encoding has changed.
     pub fn check(&self, examples: impl FnOnce() -> Vec<T>) {
+        self.check_except(&[], examples);
+    }
+
+    /// [`ReleasedBytes::check`] without the lines whose names begin with one of `unused`.
+    ///
+    /// # Panics
+    /// If the encoding of another line has changed.
+    pub fn check_except(&self, unused: &[&str], examples: impl FnOnce() -> Vec<T>) {
         let file_name = format!("{}.txt", self.name);
         if let Some(directory) = std::env::var_os("TORCHFS_RECORD_BYTES") {
             std::fs::create_dir_all(&directory).expect("creates");
@@ -38,6 +46,9 @@ impl<T: Debug, E: Debug> ReleasedBytes<T, E> {
         let mut gained_names = BTreeSet::new();
         for line in recording.lines() {
             let (digits, released_names) = line.split_once(' ').expect("bytes and names");
+            if unused.iter().any(|names| released_names.starts_with(names)) {
+                continue;
+            }
             let value = (self.decode)(&from_hex(digits));
             let value = value.unwrap_or_else(|error| panic!("{}: {line}: {error:?}", self.name));
             assert_eq!(to_hex(&(self.encode)(&value)), digits, "{}: {released_names}", self.name);

@@ -28,7 +28,10 @@ pub fn variants<T: DeserializeOwned>() -> Vec<T> {
                 if let Some(last) = generator.enums.last().filter(|last| !last.variants.is_empty()) {
                     println!("no value after variant {} of {}: {error}", last.chosen, last.visitor);
                 }
-                continue;
+                // The first variant may be unused, and must not hide the others.
+                if !choices.is_empty() {
+                    continue;
+                }
             }
         }
 

@@ -31,12 +31,12 @@ pub(super) struct LossCheck {
     pub checked: u64,
 }
 
-/// Reads stripes that may be lost. `None` if none could be read in time, or if the leader runs an earlier release.
+/// Reads stripes that may be lost. `None` if none could be read in time.
 ///
 /// # Errors
 /// If the leader does not answer.
 pub(super) async fn check(client: &Client, endpoint: &Endpoint, leader: &str) -> Result<Option<LossCheck>> {
-    let Some(suspects) = suspect_stripes(leader, endpoint).await? else { return Ok(None) };
+    let suspects = suspect_stripes(leader, endpoint).await?;
     let (mut found, is_repaired) = (LossCheck::default(), suspects.is_empty());
     let checks = stream::iter(suspects)
         .map(|stripe| async move { confirm_loss(client, stripe, &[]).await.map(|found| (stripe, found)) });

@@ -18,11 +18,11 @@ use std::collections::BTreeMap;
 pub struct ListedClient {
     /// Its address, and what it says about itself.
     pub client: ConnectedClient,
-    /// The token in its certificate. `None` if it has neither, or if the leader runs an earlier release.
+    /// The token in its certificate. `None` if it has neither.
     pub token: Option<TokenId>,
     /// The name of that token, if it has one.
     pub token_name: Option<String>,
-    /// The name or number of its user, as the client tells it. Earlier releases do not.
+    /// The name or number of its user, as the client tells it.
     pub user: Option<String>,
 }
 
@@ -45,8 +45,7 @@ impl PeerVersions {
     /// Asks all metadata nodes.
     pub async fn find(status: &Status, endpoint: &Endpoint) -> Self {
         let asked = status.metas.iter().filter(|meta| meta.state != "down");
-        let asked =
-            asked.map(|meta| async move { (meta.id, peer_report_of(&meta.addr, endpoint).await.ok().flatten()) });
+        let asked = asked.map(|meta| async move { (meta.id, peer_report_of(&meta.addr, endpoint).await.ok()) });
         let mut found = Self::default();
         for (id, report) in join_all(asked).await {
             let Some(report) = report else { continue };

@@ -7,8 +7,14 @@ use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{IfExists, Name, NewInode, NewKind, OriginRecord};
 use torchfs_protocol::placement::FailureDomain;
-use torchfs_protocol::rpc::MetaRpcRequest;
 use torchfs_protocol::{ClientId, ClusterId, NodeUuid, RequestId};
+
+/// A file of the corpus.
+#[derive(serde::Deserialize)]
+enum CorpusRequest {
+    Apply(Command),
+    Query(MetaQuery),
+}
 
 /// A store with six nodes, reserved stripes, and the inodes that the corpus uses: directories `a` and `a/b`, and files
 /// in both.
@@ -45,10 +51,10 @@ fn no_bytes_from_a_client_crash_a_metadata_node() {
     let store = populated();
     let times = EntryTimes::from(Timestamp { seconds: 1000, nanos: 0 });
     Corpus::read("meta_request").fuzz(|bytes| match postcard::from_bytes(bytes) {
-        Ok(MetaRpcRequest::Apply { command }) if command.op.is_public() => {
+        Ok(CorpusRequest::Apply(command)) if command.op.is_public() => {
             drop(apply(store.kv(), times, &command).expect("the node goes on"));
         }
-        Ok(MetaRpcRequest::Query { query: question }) => drop(query(store.kv(), &question)),
+        Ok(CorpusRequest::Query(question)) => drop(query(store.kv(), &question)),
         _ => {}
     });
 }

@@ -130,12 +130,11 @@ pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Op
 
 fn of_meta_request(request: &MetaRpcRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Vec<Permission> {
     match request {
-        MetaRpcRequest::Apply { command } => of_ops(&command.op, node),
+        MetaRpcRequest::Apply { unused } | MetaRpcRequest::Peers { unused } => match *unused {},
         MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => vec![of_query(query, node)],
-        MetaRpcRequest::FormatLevel {}
-        | MetaRpcRequest::Introduce { .. }
-        | MetaRpcRequest::Peers {}
-        | MetaRpcRequest::SuspectStripes {} => vec![Permission::ReadCluster],
+        MetaRpcRequest::FormatLevel {} | MetaRpcRequest::Introduce { .. } | MetaRpcRequest::SuspectStripes {} => {
+            vec![Permission::ReadCluster]
+        }
         MetaRpcRequest::Allocate { .. } => vec![Permission::ChangeFiles],
         MetaRpcRequest::Heartbeat { beat } => vec![Permission::ActAsNode(beat.uuid)],
         MetaRpcRequest::Watch { .. } | MetaRpcRequest::ReportOpenFiles { .. } => vec![Permission::ReadFiles],
@@ -330,7 +329,7 @@ mod tests {
     fn a_batch_without_operations_needs_a_certificate() {
         let request = RequestId { client: ClientId(1), sequence: 1 };
         let command = Command { request, answered_below: 1, op: MetaRequest::Batch(Vec::new()) };
-        let needed = of_meta_request(&MetaRpcRequest::Apply { command }, |_| None);
+        let needed = of_meta_message(&MetaMessage::New(command.into()), |_| None);
         assert_eq!(needed, [Permission::ReadCluster]);
     }
 }

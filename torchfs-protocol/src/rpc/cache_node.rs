@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 /// Minimum duration of a request to a busy node, because its reader repeats it at once.
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum size of the block hashes of a shard, and of a Merkle proof.
+/// Upper bound of the size of a Merkle proof.
 const HASHES_BYTES_MAX: usize = SHARD_BYTES_MAX / BLOCK_BYTES * blake3::OUT_LEN;
 
 /// Maximum data in one answer. The rest of the frame is for checksums.
@@ -145,9 +145,8 @@ fn read_bytes(read: &ShardRead) -> usize {
         let (start, end) = (read.range.start as usize, read.range.end as usize);
         (end.div_ceil(unit).saturating_sub(start / unit) * unit).min(SHARD_BYTES_MAX)
     };
-    match (read.shard.proven_shard(), read.shard.hashed_shard()) {
-        (Some(_), _) => widened(HASH_CHUNK_BYTES) + HASHES_BYTES_MAX,
-        (None, Some(_)) => HASHES_BYTES_MAX,
-        (None, None) => widened(BLOCK_BYTES),
+    match read.shard.proven_shard() {
+        Some(_) => widened(HASH_CHUNK_BYTES) + HASHES_BYTES_MAX,
+        None => widened(BLOCK_BYTES),
     }
 }

@@ -167,7 +167,7 @@ impl ClientCredentials {
                 let may_be_outdated = match meta.report_usage(usage).await {
                     Ok(present) => present.zip(own.certificate).is_some_and(|(present, (own, _))| present != own),
                     // A client that has missed a whole rotation reaches no node. The check logs why.
-                    Err(error) => error.kind() != ErrorKind::Unsupported,
+                    Err(_) => true,
                 };
                 if may_be_outdated && Instant::now() >= next_check {
                     self.check().await;

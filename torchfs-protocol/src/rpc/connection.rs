@@ -3,7 +3,6 @@
 
 use super::admission::Admission;
 use super::coalesced_wakes::CoalescedWakes;
-use super::handshake::Greeted;
 use super::peers::Introducing;
 use super::secure_stream::SecureStream;
 use super::security_settings::Security;
@@ -71,7 +70,8 @@ struct EstablishedConnection<Req, Resp> {
     channel: Channel<Req, Resp>,
     dispatch: Arc<AbortOnDropHandle<()>>,
     heard: Arc<AtomicU64>,
-    greeted: Greeted,
+    /// The cluster of the peer, if the peer knew it.
+    cluster: Option<ClusterId>,
     /// The settings with which it was opened.
     security: Arc<Security>,
 }
@@ -85,7 +85,7 @@ where
 {
     fn new(
         stream: SecureStream,
-        greeted: Greeted,
+        cluster: Option<ClusterId>,
         security: Arc<Security>,
         introduction: Option<Req>,
         progress: ConnectionProgress,
@@ -109,7 +109,7 @@ where
         let name = format!("connection {}", CONNECTIONS_MADE.fetch_add(1, Ordering::Relaxed));
         let dispatch = tokio::spawn(serial_task(name, CoalescedWakes::new(dispatch)));
         let dispatch = Arc::new(AbortOnDropHandle::new(dispatch));
-        EstablishedConnection { channel: client.client, dispatch, heard, greeted, security }
+        EstablishedConnection { channel: client.client, dispatch, heard, cluster, security }
     }
 }
 
@@ -180,25 +180,11 @@ where
     /// [`Connection::connect`] with another deadline for each step of the handshake.
     pub(super) async fn connect_within(&self, deadline: Duration) -> Result<Option<ClusterId>> {
         let (live, _) = self.ready(deadline).await?;
-        if live.greeted.cluster.is_none() {
+        if live.cluster.is_none() {
             // The peer may learn its cluster later, and reports it only in a handshake.
             self.forget(&live);
         }
-        Ok(live.greeted.cluster)
-    }
-
-    /// Whether the peer is a metadata node that accepts introductions and lists its peers. Connects if there is no
-    /// connection.
-    ///
-    /// # Errors
-    /// As [`Connection::connect`].
-    pub(super) async fn knows_peers(&self) -> Result<bool> {
-        Ok(self.ready(self.service.connect_deadline()).await?.0.greeted.knows_peers)
-    }
-
-    /// As [`Connection::knows_peers`], for [`Greeted::is_extended`].
-    pub(super) async fn is_extended(&self) -> Result<bool> {
-        Ok(self.ready(self.service.connect_deadline()).await?.0.greeted.is_extended)
+        Ok(live.cluster)
     }
 
     /// Sends a request and waits for the answer. The request must be safe to repeat. If an older connection turns out
@@ -211,15 +197,6 @@ where
     /// `Timeout` at the deadline, `Unavailable` if the connection fails or the peer is [busy](Error::is_busy), `Protocol`
     /// if the peer violates the protocol, `TooLarge` if request or answer do not fit into a frame.
     pub(super) async fn call(&self, make: impl Fn() -> Req, deadline: Duration) -> Result<Resp> {
-        self.call_as_greeted(|_| Ok(make()), deadline).await
-    }
-
-    /// [`Connection::call`] with a request that depends on the handshake. A new connection may lead to another release.
-    pub(super) async fn call_as_greeted(
-        &self,
-        make: impl Fn(Greeted) -> Result<Req>,
-        deadline: Duration,
-    ) -> Result<Resp> {
         let began = Instant::now();
         // The deadline of requests grows while a metadata node is slow, and its handshakes are as slow.
         let connect_deadline = match self.service {
@@ -236,7 +213,7 @@ where
             let heard = live.heard.load(Ordering::Relaxed);
             let mut context = tarpc::context::current();
             context.deadline = (began + DEADLINE_MAX.max(deadline + GRACE)).into_std();
-            let request = make(live.greeted)?;
+            let request = make();
             let answer = tokio::select! {
                 biased;
                 answer = live.channel.call(context, request) => answer,
@@ -297,11 +274,11 @@ where
         let connected = self.endpoint.connect(&self.addr, self.service, self.node, deadline, &self.progress).await;
         let mut state = self.state.lock();
         match connected {
-            Ok((stream, greeted)) => {
+            Ok((stream, cluster)) => {
                 state.failure = None;
                 self.progress.note();
-                let introduction = self.endpoint.introduction().and_then(|own| Req::introduction(own, greeted));
-                Ok(EstablishedConnection::new(stream, greeted, security, introduction, self.progress.clone()))
+                let introduction = self.endpoint.introduction().and_then(Req::introduction);
+                Ok(EstablishedConnection::new(stream, cluster, security, introduction, self.progress.clone()))
             }
             Err(error) => {
                 let mut pauses = state.failure.as_ref().map_or(Backoff::new(PAUSE_MIN, PAUSE_MAX), |last| last.pauses);

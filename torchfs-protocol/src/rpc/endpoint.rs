@@ -2,7 +2,7 @@
 
 use super::authorization::Peer;
 use super::buffered_socket::BufferedSocket;
-use super::handshake::{self, Greeted, PeerIdentity, TlsNotice, Welcomed};
+use super::handshake::{self, PeerIdentity, TlsNotice, Welcomed};
 use super::peers::Introduction;
 use super::secure_stream::{SecureStream, after_handshake};
 use super::security_settings::Security;
@@ -176,7 +176,7 @@ impl Endpoint {
         node: Option<(NodeId, NodeUuid)>,
         deadline: Duration,
         progress: &'a ConnectionProgress,
-    ) -> BoxFuture<'a, Result<(SecureStream, Greeted)>> {
+    ) -> BoxFuture<'a, Result<(SecureStream, Option<ClusterId>)>> {
         Box::pin(async move {
             let security = Arc::clone(&self.security.borrow());
             let expected = PeerIdentity { cluster: self.cluster(), node: node.map(|(number, _)| number) };
@@ -194,14 +194,14 @@ impl Endpoint {
                 .await
                 {
                     connected if service == WireService::Cache => return connected,
-                    // Releases without TLS close the connection.
+                    // A node without a certificate closes the connection.
                     Err(error) if security.allows_plain && error.kind() == ErrorKind::Unavailable => {}
                     connected => return connected,
                 }
             }
             let mut stream = socket::connect(addr, service.connect_deadline()).await?;
-            let greeted = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
-            Ok((SecureStream::Left(stream), greeted))
+            let cluster = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
+            Ok((SecureStream::Left(stream), cluster))
         })
     }
 
@@ -240,7 +240,7 @@ async fn connect_tls(
     expected: PeerIdentity,
     uuid: Option<NodeUuid>,
     progress: &ConnectionProgress,
-) -> Result<(SecureStream, Greeted)> {
+) -> Result<(SecureStream, Option<ClusterId>)> {
     let late = |_| {
         Error::new(ErrorKind::Unavailable, format!("{addr} did not finish the TLS handshake in time"))
             .with_silence(PeerSilence::InHandshake)
@@ -267,8 +267,8 @@ async fn connect_tls(
     if service == WireService::Cache {
         check_cache_node(peer.map_or(Peer::Unknown, |(subject, id)| Peer::Certified(subject, id)), addr, tls)?;
     }
-    let greeted = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
-    Ok((after_handshake(stream.into(), mode), greeted))
+    let cluster = handshake::greet(&mut stream, addr, service, expected, deadline).await?;
+    Ok((after_handshake(stream.into(), mode), cluster))
 }
 
 /// Checks that a server may read all that this client may read, because requests tell it the hashes of shards.

@@ -1,10 +1,8 @@
 //! The messages of the extended service of metadata nodes. Its types are no API, so they can grow.
 //!
-//! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there. A client
-//! sends them only if the handshake has offered the service.
+//! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there.
 
 use super::group_message::{GroupsReply, GroupsRequest};
-use super::handshake::Greeted;
 use super::peers::{Introducing, Introduction, PeerInfo, PeerReport};
 use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
 use crate::error::Error;
@@ -27,11 +25,11 @@ pub(super) enum ExtendedRpcRequest {
     Apply { request: RequestId, answered_below: u64, op: ExtendedRequest },
     /// Answers have the hashes of shards.
     Query(ExtendedQuery),
-    /// The introduction of release 0.2, and the user who runs the process.
+    /// Describes the process and its user. The node lists it until the connection ends.
     Introduce { info: PeerInfo, user: String },
     /// The peers of this node, with their tokens and users.
     Peers,
-    /// Only for nodes that [know groups](Greeted::knows_groups).
+    /// A request about cache groups.
     Groups(GroupsRequest),
     /// A request for a certificate, with a secret instead of a token.
     Join(SecretJoinRequest),
@@ -57,6 +55,12 @@ pub(super) enum ExtendedFault {
 impl From<Command> for ExtendedRpcRequest {
     fn from(Command { request, answered_below, op }: Command) -> Self {
         ExtendedRpcRequest::Apply { request, answered_below, op: ExtendedRequest(op) }
+    }
+}
+
+impl From<&Introduction> for ExtendedRpcRequest {
+    fn from(introduction: &Introduction) -> Self {
+        ExtendedRpcRequest::Introduce { info: introduction.info(), user: introduction.user().to_owned() }
     }
 }
 
@@ -93,11 +97,7 @@ impl RequestName for MetaMessage {
 }
 
 impl Introducing for MetaMessage {
-    fn introduction(introduction: &Introduction, node: Greeted) -> Option<Self> {
-        if !node.is_extended {
-            return MetaRpcRequest::introduction(introduction, node).map(MetaMessage::Base);
-        }
-        let (info, user) = (introduction.info(), introduction.user().to_owned());
-        Some(MetaMessage::New(ExtendedRpcRequest::Introduce { info, user }))
+    fn introduction(introduction: &Introduction) -> Option<Self> {
+        Some(MetaMessage::New(introduction.into()))
     }
 }

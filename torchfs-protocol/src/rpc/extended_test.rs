@@ -1,23 +1,17 @@
-//! The extended service between clients and nodes of this release and of release 0.2, over real sockets.
+//! The extended service over real sockets.
 
-use super::codec::{self, FrameHeader, HEADER_BYTES};
 use super::connection::Connection;
 use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use super::store_test::Running;
-use super::transport::WireRequest;
 use super::*;
 use crate::ids::{ClientId, InodeId, RequestId};
 use crate::meta::{
-    AddedOp, AddedQuery, DelegationId, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, MetaOp,
-    MetaRequest, MetaStore, Name, OpReply, OriginObjectId,
+    AddedOp, Command, DelegationId, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, MetaOp, MetaRequest,
+    MetaResponse, MetaStore, Name, OpReply, OriginObjectId,
 };
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio_util::task::AbortOnDropHandle;
 use torchfs_corpus::Corpus;
 
 #[path = "released_bytes_test.rs"]
@@ -57,9 +51,8 @@ impl MetaService for TypedNode {
         assert_eq!(command, batch());
         Ok(ExtendedResponse::Base(MetaResponse::Batch(vec![Err(Error::busy("later")), Ok(OpReply::Done)])))
     }
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
-        let Some(query) = ExtendedQuery::of_base(&query) else { return unused() };
-        Ok(self.query_extended(query).await?.into_base()?)
+    async fn query(&self, _: MetaQuery) -> Result<QueryReply, MetaFault> {
+        unused()
     }
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
         self.lead()?;
@@ -122,39 +115,7 @@ async fn connect(addr: &str) -> MetaClient {
     MetaClient::connect(vec![addr.to_owned()], Endpoint::default()).await.expect("connects")
 }
 
-/// Returns an address at which a node looks like one of release 0.2. It accepts one connection, which it ends after a
-/// request that this release cannot decode.
-pub(super) async fn as_release_0_2(node: &Running) -> (String, AbortOnDropHandle<()>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
-    let addr = listener.local_addr().expect("bound").to_string();
-    let mut server = TcpStream::connect(&node.addr).await.expect("connects");
-    let relay = async move {
-        let mut client = listener.accept().await?.0;
-        drop(listener);
-        let mut greeting = [0; 32];
-        client.read_exact(&mut greeting).await?;
-        server.write_all(&greeting).await?;
-        server.read_exact(&mut greeting).await?;
-        assert_eq!(greeting[10], 0b1101_0100, "services 2 and 4, and the bits for groups and peers");
-        greeting[10] = 0b1000_0100;
-        client.write_all(&greeting).await?;
-        let ((mut requests, mut to_client), (mut replies, mut to_server)) = (client.into_split(), server.into_split());
-        let mut answering = JoinSet::new();
-        answering.spawn(async move { tokio::io::copy(&mut replies, &mut to_client).await });
-        let mut header = [0; HEADER_BYTES];
-        while requests.read_exact(&mut header).await.is_ok() {
-            let mut message = vec![0; FrameHeader::parse(header)?.message_bytes];
-            requests.read_exact(&mut message).await?;
-            codec::decode::<WireRequest<MetaRpcRequest>>(&message, bytes::Bytes::new())?;
-            to_server.write_all(&[&header[..], &message].concat()).await?;
-        }
-        std::io::Result::Ok(())
-    };
-    (addr, AbortOnDropHandle::new(tokio::spawn(async { relay.await.expect("the client speaks release 0.2") })))
-}
-
-/// Checks the answers that are the same in both encodings. Returns whether the error in a batch has kept its detail.
-async fn keeps_details(store: &dyn MetaStore) -> bool {
+async fn assert_typed_answers(store: &dyn MetaStore) {
     assert_eq!(store.apply_extended(reserve()).await, Ok(ExtendedResponse::ReservedInodes(RESERVED)));
     assert_eq!(store.query_extended(lookup()).await, Ok(found()));
     let is_delegated = store.query_extended(ExtendedQuery::IsDelegated(DELEGATION)).await;
@@ -162,98 +123,51 @@ async fn keeps_details(store: &dyn MetaStore) -> bool {
     let replies = store.apply(batch()).await.expect("applies").into_batch(2).expect("a batch");
     let [Err(error), Ok(OpReply::Done)] = &replies[..] else { panic!("{replies:?}") };
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Unavailable, "later"));
-    error.is_busy()
+    assert!(error.is_busy(), "the error keeps its detail");
 }
 
 #[tokio::test]
-async fn a_client_follows_the_leader_between_releases() {
-    let ((new, new_server), (old, old_server)) = (start_node().await, start_node().await);
-    let client = connect(&new_server.addr).await;
-    assert!(keeps_details(&client).await);
-    let (old_addr, _relay) = as_release_0_2(&old_server).await;
-    *new.leader.lock() = Some(old_addr);
-    assert!(!keeps_details(&client).await);
-    (*new.leader.lock(), *old.leader.lock()) = (None, Some(new_server.addr.clone()));
-    assert!(keeps_details(&client).await);
+async fn a_client_follows_the_leader() {
+    let (first, first_server) = start_node().await;
+    let (_, second_server) = start_node().await;
+    let client = connect(&first_server.addr).await;
+    assert_typed_answers(&client).await;
+    *first.leader.lock() = Some(second_server.addr.clone());
+    assert_typed_answers(&client).await;
 }
 
 #[tokio::test]
-async fn a_query_that_release_0_2_cannot_take_fails_at_once() {
+async fn a_client_is_listed_with_its_user() {
     let (_, server) = start_node().await;
-    let (addr, _relay) = as_release_0_2(&server).await;
-    let query = ExtendedQuery::OriginObjects(vec![OriginObjectId(u64::MAX); 13]);
-    let error = connect(&addr).await.query_extended(query).await.expect_err("has no old encoding");
-    assert_eq!(error.kind(), ErrorKind::NameTooLong);
-}
-
-#[tokio::test]
-async fn users_are_named_only_to_nodes_that_can_decode_them() {
-    let (_, server) = start_node().await;
-    let introduced = async |addr: &str, program: &str| {
-        let introduction = Introduction::new(PeerInfo::new(PeerKind::Program(program.to_owned())));
-        let endpoint = Endpoint::default().introducing(introduction);
-        let client = MetaClient::connect(vec![addr.to_owned()], endpoint).await.expect("connects");
-        client.note_unfinished_writes(1).await;
-        client
-    };
-    let (old_addr, _relay) = as_release_0_2(&server).await;
-    let _clients = [introduced(&old_addr, "old").await, introduced(&server.addr, "new").await];
-    let report_of = async |addr: &str| peer_report_of(addr, &Endpoint::default()).await.expect("answers");
-    let both_listed = async {
+    let introduction = Introduction::new(PeerInfo::new(PeerKind::Program("train".to_owned())));
+    let endpoint = Endpoint::default().introducing(introduction.clone());
+    let _client = MetaClient::connect(vec![server.addr.clone()], endpoint).await.expect("connects");
+    let listed = async {
         loop {
-            match report_of(&server.addr).await {
-                Some(report) if report.list.client_count == 2 => return report,
-                _ => tokio::time::sleep(Duration::from_millis(10)).await,
+            let report = peer_report_of(&server.addr, &Endpoint::default()).await.expect("answers");
+            if report.list.client_count == 1 {
+                return report;
             }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let report = tokio::time::timeout(Duration::from_secs(60), both_listed).await.expect("both are listed");
-    for (client, account) in report.list.clients.iter().zip(&report.accounts) {
-        assert_eq!(account.user.is_some(), client.info.kind == PeerKind::Program("new".to_owned()), "{report:?}");
-    }
-    let (old_addr, _relay) = as_release_0_2(&server).await;
-    let report = report_of(&old_addr).await.expect("release 0.2 lists its peers");
-    assert_eq!(report.accounts, vec![ClientAccount::default(); 2]);
+    let report = tokio::time::timeout(Duration::from_secs(60), listed).await.expect("is listed");
+    assert_eq!(report.accounts[0].user.as_deref(), Some(introduction.user()));
 }
 
 #[tokio::test]
-async fn a_client_of_release_0_2_gets_the_old_encodings() {
+async fn a_client_of_an_unsupported_release_learns_why_it_is_refused() {
     let (_, server) = start_node().await;
-    let client = Connection::<_, MetaRpcResponse>::new(server.addr.clone(), Service::Meta, Endpoint::default());
-    let reserved = client.call(|| MetaRpcRequest::Apply { command: reserve() }, SHARD_DEADLINE).await;
-    let Ok(MetaRpcResponse::Apply(Ok(reserved))) = reserved else { panic!("{reserved:?}") };
-    assert_eq!(reserved, OpReply::Stripes(StripeId(RESERVED.0)).into());
-    let query = || MetaRpcRequest::Query { query: AddedQuery::IsDelegated(DELEGATION).to_query().expect("fits") };
-    let answer = client.call(query, SHARD_DEADLINE).await;
-    let Ok(MetaRpcResponse::Query(Ok(answer))) = answer else { panic!("{answer:?}") };
-    assert_eq!(answer, QueryReply::Bytes(vec![1]));
-}
+    for (version, is_refused) in [("0.6.0", true), ("0.7.0", false)] {
+        let info = PeerInfo { version: version.to_owned(), ..PeerInfo::new(PeerKind::Program("p".to_owned())) };
+        let client = Connection::<_, MetaReply>::new(server.addr.clone(), Service::Meta, Endpoint::default());
+        let introduce = || MetaMessage::New(ExtendedRpcRequest::Introduce { info: info.clone(), user: "u".to_owned() });
+        assert_eq!(client.call(introduce, SHARD_DEADLINE).await.is_err(), is_refused);
 
-#[tokio::test]
-async fn a_wrapper_with_the_methods_of_release_0_2_passes_everything_on() {
-    #[derive(Debug)]
-    struct OldWrapper(MetaClient);
-
-    #[async_trait]
-    impl MetaStore for OldWrapper {
-        async fn apply(&self, command: Command) -> Result<MetaResponse> {
-            self.0.apply(command).await
-        }
-        async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-            self.0.query(query).await
-        }
-        async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-            self.0.allocate(request).await
-        }
-        async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-            self.0.heartbeat(beat).await
-        }
-        async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-            self.0.watch(watch).await
-        }
+        let refusal = client.call(|| MetaMessage::New(reserve().into()), SHARD_DEADLINE).await.err();
+        assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
+        assert!(refusal.is_none_or(|error| error.to_string().contains("0.6.0: this machine runs a release that")));
     }
-    let (_, server) = start_node().await;
-    assert!(keeps_details(&OldWrapper(connect(&server.addr).await)).await);
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {

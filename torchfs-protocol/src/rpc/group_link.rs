@@ -34,8 +34,7 @@ const LEAVE_DEADLINE: Duration = Duration::from_secs(1);
 /// How long a node waits for the entry of its predecessor to expire.
 const TAKEOVER_DEADLINE: Duration = NODE_EXPIRY.saturating_add(POLL_INTERVAL);
 
-/// Follows a cache group. Returns after the first list of nodes, or after some seconds without a leader. With a leader of
-/// an earlier release, the link warns once and has no nodes.
+/// Follows a cache group. Returns after the first list of nodes, or after some seconds without a leader.
 ///
 /// # Errors
 /// `InvalidInput` for an invalid name.
@@ -62,7 +61,7 @@ pub fn connect_group(meta: Arc<MetaClient>, name: &str) -> BoxFuture<'_, Result<
     })
 }
 
-/// Returns all cache groups that this client may see. A leader of an earlier release has none.
+/// Returns all cache groups that this client may see.
 ///
 /// # Errors
 /// If no leader answers.
@@ -70,9 +69,8 @@ pub fn connect_group(meta: Arc<MetaClient>, name: &str) -> BoxFuture<'_, Result<
 pub fn cache_groups(meta: &MetaClient) -> BoxFuture<'_, Result<Vec<CacheGroupInfo>>> {
     Box::pin(async move {
         match meta.ask_groups(&|| GroupsRequest::List).await? {
-            Some(GroupsReply::List(groups)) => Ok(groups),
-            Some(_) => Err(mismatch("the metadata leader")),
-            None => Ok(Vec::new()),
+            GroupsReply::List(groups) => Ok(groups),
+            _ => Err(mismatch("the metadata leader")),
         }
     })
 }
@@ -162,14 +160,13 @@ impl GroupLink for NetworkGroupLink {
     }
 }
 
-/// Fails if the leader refuses the node. Without a leader that knows groups, the node joins later.
+/// Fails if the leader refuses the node. Without a leader, the node joins later.
 async fn wait_until_listed(mut outcomes: watch::Receiver<Result<()>>) -> Result<()> {
     let began = Instant::now();
     while let Ok(Ok(())) = timeout(START_DEADLINE, outcomes.changed()).await {
         let outcome = outcomes.borrow_and_update().clone();
         match outcome {
             Err(error) if error.kind() == ErrorKind::Exists && began.elapsed() < TAKEOVER_DEADLINE => {}
-            Err(error) if error.kind() == ErrorKind::Unsupported => break,
             outcome => return outcome,
         }
     }
@@ -222,15 +219,11 @@ impl GroupFollower {
         let request =
             || GroupsRequest::Poll(GroupPoll { name: self.name.clone(), token: endpoint.scoped_token(), known, node });
         let reply = match self.meta.ask_groups(&request).await {
-            Ok(Some(GroupsReply::Poll(reply))) => reply,
-            Ok(Some(_)) => return Err(mismatch("the metadata leader")),
-            Ok(None) => {
-                self.forget_nodes();
-                let message = "the metadata leader runs a release without cache groups, so reads go to storage";
-                return Err(Error::new(ErrorKind::Unsupported, message));
-            }
+            Ok(GroupsReply::Poll(reply)) => reply,
+            Ok(_) => return Err(mismatch("the metadata leader")),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                self.forget_nodes();
+                self.list.lock().clear();
+                self.clients.lock().clear();
                 if let Some(own) = own {
                     own.access.close();
                 }
@@ -250,11 +243,6 @@ impl GroupFollower {
         Ok(())
     }
 
-    fn forget_nodes(&self) {
-        self.list.lock().clear();
-        self.clients.lock().clear();
-    }
-
     /// The connection to the leader may outlive the link, so its end does not remove the node.
     async fn leave(&self) {
         let own = self.own.lock().take();
@@ -266,6 +254,5 @@ impl GroupFollower {
 
 /// Whether a leader has answered a poll with this error. Others say that none was reached.
 fn is_refusal(error: &Error) -> bool {
-    use ErrorKind::{Exists, NoSpace, PermissionDenied, Unsupported};
-    matches!(error.kind(), Exists | NoSpace | PermissionDenied | Unsupported)
+    matches!(error.kind(), ErrorKind::Exists | ErrorKind::NoSpace | ErrorKind::PermissionDenied)
 }

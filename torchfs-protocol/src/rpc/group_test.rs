@@ -2,7 +2,6 @@
 
 use super::cache_node::{CacheNodeClient, CacheRpcRequest, CacheRpcResponse};
 use super::extended::{ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
-use super::extended_test::as_release_0_2;
 use super::group_message::{GroupPoll, GroupsReply, GroupsRequest, NodeAnnouncement};
 use super::group_table::CacheGroups;
 use super::store_test::{Running, content, until, whole};
@@ -251,18 +250,6 @@ async fn nodes_keep_their_order_through_an_election_and_serve_without_a_leader()
     new_server.stop().await;
     read(&*second.link.node(&nodes[0])).await.expect("needs no leader");
     assert!(Arc::ptr_eq(&nodes, &second.link.nodes()));
-}
-
-#[tokio::test]
-async fn a_leader_of_release_0_2_has_no_groups() {
-    let (old, old_server) = start_leader(Security::default()).await;
-    let (_, new_server) = start_leader(Security::default()).await;
-    let (addr, _relay) = as_release_0_2(&old_server).await;
-    let machine = GroupMachine::connect(&addr, Security::default()).await;
-    machine.link.serve(CacheNodeId(1), 1, None, Arc::new(FullCache)).await.expect("joins later");
-    assert!(machine.ids().is_empty() && machine.group_tokens().await.is_empty());
-    *old.successor.lock() = Some(new_server.addr.clone());
-    until(|| machine.ids() == [1]).await;
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! Its layout never changes, so any two versions recognise each other. No request is sent before it ends, and both
 //! sides have a deadline.
 
+use super::releases::unsupported_release;
 use super::{PROTOCOL_VERSION, WireService};
 use crate::error::{Error, ErrorKind, PeerSilence, Result};
 use crate::ids::{ClusterId, NodeId};
@@ -18,15 +19,10 @@ const MAGIC: [u8; 8] = *b"TORCHFS\0";
 /// certificate of its authority. New machines ask for that certificate with this version.
 const TLS_VERSION: u16 = 2;
 
-/// The bit among the offered services of a metadata node that accepts introductions. Earlier releases ignore it.
-const KNOWS_PEERS: u8 = 1 << 7;
-
-/// The bit among the offered services of a metadata node that lists cache groups.
-const KNOWS_GROUPS: u8 = 1 << 6;
-
-/// The number of the [extended service](super::extended). Metadata nodes offer it on the connections of [`WireService::Meta`],
-/// so no client asks for it. A storage node that offers it folds shards.
-const EXTENDED_SERVICE: u8 = 4;
+/// Bits among the offered services that name no service. Clients require them, and those of 0.7 choose their requests by
+/// them: bit 4 for the extended messages, bit 6 for cache groups, and bit 7 for introductions.
+const META_FEATURES: u8 = 0b1101_0000;
+const STORE_FEATURES: u8 = 0b0001_0000;
 
 /// Maximum length of an authority's certificate.
 const AUTHORITY_BYTES_MAX: usize = 4096;
@@ -44,19 +40,6 @@ pub(super) struct PeerIdentity {
     pub(super) cluster: Option<ClusterId>,
     /// The storage node's number. Its address may belong to another node by now.
     pub(super) node: Option<NodeId>,
-}
-
-/// What a client learns from the handshake.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Greeted {
-    /// The cluster of the server, if the server knows it.
-    pub(super) cluster: Option<ClusterId>,
-    /// Whether the server is a metadata node that accepts introductions and lists its peers.
-    pub(super) knows_peers: bool,
-    /// Whether the server is a metadata node with the extended service, or a storage node that folds shards.
-    pub(super) is_extended: bool,
-    /// Whether the server is a metadata node that lists cache groups.
-    pub(super) knows_groups: bool,
 }
 
 /// The client's message.
@@ -132,6 +115,14 @@ fn bit(service: u8) -> u8 {
     1u8.checked_shl(service.into()).unwrap_or(0)
 }
 
+fn features(service: WireService) -> u8 {
+    match service {
+        WireService::Meta => META_FEATURES,
+        WireService::Store => STORE_FEATURES,
+        WireService::Raft | WireService::Cache => 0,
+    }
+}
+
 /// Returns the cluster that a client expects at a metadata node without one. The node may be about to found another
 /// cluster, in which the client would see an empty file system.
 fn missed(service: u8, wanted: Option<ClusterId>, found: Option<ClusterId>) -> Option<ClusterId> {
@@ -142,11 +133,11 @@ fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<(T, T)> {
     one.zip(other).filter(|(one, other)| one != other)
 }
 
-/// The client's side.
+/// The client's side. Returns the cluster of the server, if the server knows it.
 ///
 /// # Errors
 /// Each error names `addr`.
-/// - `Protocol` if the peer is no TorchFS node, has another version, or is another kind of node.
+/// - `Protocol` if the peer is no TorchFS node, has another version or an unsupported release, or is another kind of node.
 /// - `WrongCluster`, naming both clusters.
 /// - `Unavailable` if the peer is another storage node or a metadata node without a cluster, if the connection ends, or
 ///   at the deadline.
@@ -156,7 +147,7 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     service: WireService,
     wanted: PeerIdentity,
     deadline: Duration,
-) -> Result<Greeted> {
+) -> Result<Option<ClusterId>> {
     let hello = Hello { version: PROTOCOL_VERSION, service: service as u8, cluster: wanted.cluster };
     let welcome = timeout(deadline, exchange(stream, addr, hello)).await.map_err(|_| {
         let message = format!(
@@ -183,6 +174,9 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
         let message = format!("{addr} is {}, {} is needed", node_offering(welcome.offered), node_for(service));
         return Err(Error::new(ErrorKind::Protocol, message));
     }
+    if welcome.offered & features(service) != features(service) {
+        return Err(unsupported_release(addr));
+    }
     if let Some((ours, theirs)) = differ(wanted.cluster, welcome.peer.cluster) {
         let message = format!("{addr} belongs to cluster {theirs}, not to {ours}; check the address");
         return Err(Error::new(ErrorKind::WrongCluster, message));
@@ -195,9 +189,7 @@ pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
         let message = format!("{addr} is now storage node {found}, not {wanted}");
         return Err(Error::new(ErrorKind::Unavailable, message));
     }
-    let offers = |bit| welcome.offered & bit != 0;
-    let (knows_peers, is_extended) = (offers(KNOWS_PEERS), offers(bit(EXTENDED_SERVICE)));
-    Ok(Greeted { cluster: welcome.peer.cluster, knows_peers, is_extended, knows_groups: offers(KNOWS_GROUPS) })
+    Ok(welcome.peer.cluster)
 }
 
 async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, addr: &str, hello: Hello) -> Result<Welcome> {
@@ -279,10 +271,7 @@ async fn answer_hello<S: AsyncWrite + Unpin>(
     offered: &[WireService],
     own: PeerIdentity,
 ) -> std::io::Result<Welcomed> {
-    let of_meta =
-        if offered.contains(&WireService::Meta) { KNOWS_PEERS | KNOWS_GROUPS | bit(EXTENDED_SERVICE) } else { 0 };
-    let of_store = if offered.contains(&WireService::Store) { bit(EXTENDED_SERVICE) } else { 0 };
-    let bits = offered.iter().fold(of_meta | of_store, |bits, &service| bits | bit(service as u8));
+    let bits = offered.iter().fold(0, |bits, &service| bits | bit(service as u8) | features(service));
     stream.write_all(&Welcome { version: PROTOCOL_VERSION, offered: bits, peer: own }.to_bytes()).await?;
     let missed = missed(hello.service, hello.cluster, own.cluster);
     let agreed = hello.version == PROTOCOL_VERSION && missed.is_none() && differ(hello.cluster, own.cluster).is_none();
@@ -366,7 +355,7 @@ mod tests {
         cluster: Option<ClusterId>,
         offered: &[WireService],
         server_cluster: Option<ClusterId>,
-    ) -> (Result<Greeted>, Option<WireService>) {
+    ) -> (Result<Option<ClusterId>>, Option<WireService>) {
         let (mut near, mut far) = tokio::io::duplex(256);
         let server = welcome(&mut far, offered, of(server_cluster));
         let (greeted, welcomed) =
@@ -378,11 +367,10 @@ mod tests {
     async fn a_client_learns_the_cluster() {
         let (greeted, welcomed) =
             meet(WireService::Meta, None, &[WireService::Meta, WireService::Raft], Some(OURS)).await;
-        let expected = Greeted { cluster: Some(OURS), knows_peers: true, is_extended: true, knows_groups: true };
-        assert_eq!(greeted.expect("agrees"), expected);
+        assert_eq!(greeted.expect("agrees"), Some(OURS));
         assert_eq!(welcomed, Some(WireService::Meta));
         let (greeted, welcomed) = meet(WireService::Raft, Some(OURS), &[WireService::Raft], None).await;
-        assert_eq!(greeted.expect("agrees"), Greeted::default());
+        assert_eq!(greeted.expect("agrees"), None);
         assert_eq!(welcomed, Some(WireService::Raft));
     }
 
@@ -440,6 +428,27 @@ mod tests {
         assert_eq!(welcome(&mut far, &[WireService::Store], PeerIdentity::default()).await.service, None);
         let mut reply = [0; WELCOME_BYTES];
         near.read_exact(&mut reply).await.expect("answered all the same");
+    }
+
+    #[tokio::test]
+    async fn nodes_offer_the_bits_of_0_7() {
+        for (service, bits) in [(WireService::Meta, 0b1101_0100), (WireService::Store, 0b0001_0010)] {
+            let hello = Hello { version: PROTOCOL_VERSION, service: service as u8, cluster: None };
+            let mut answer = Vec::new();
+            answer_hello(&mut answer, hello, &[service], PeerIdentity::default()).await.expect("room");
+            assert_eq!(answer[10], bits, "{service:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_without_these_bits_is_refused() {
+        for (service, offered) in [(WireService::Meta, 0b1001_0100), (WireService::Store, 0b0000_0010)] {
+            let (mut near, mut far) = tokio::io::duplex(256);
+            let server = Welcome { version: PROTOCOL_VERSION, offered, peer: PeerIdentity::default() };
+            far.write_all(&server.to_bytes()).await.expect("room");
+            let greeted = greet(&mut near, "node:1", service, PeerIdentity::default(), CONNECT_DEADLINE).await;
+            assert_eq!(greeted, Err(unsupported_release("node:1")));
+        }
     }
 
     #[tokio::test]

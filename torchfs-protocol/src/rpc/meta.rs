@@ -19,17 +19,15 @@ pub use handler::MetaService;
 
 use super::connection::Connection;
 use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
-use super::handshake::Greeted;
-use super::hash_support;
 use super::{Endpoint, MetaFault, MetaRpcRequest, MetaRpcResponse, Service, mismatch, socket};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::meta::maintenance::{LEADER_IS_SLOW, NO_WRITABLE_NODE};
 use crate::meta::{
-    Allocate, Allocation, Appended, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL_HASHES,
-    Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport,
-    QueryReply, Watch, WatchAnswer, quota_exceeded,
+    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
+    MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    quota_exceeded,
 };
 use crate::patience::Patience;
 use crate::security::TokenId;
@@ -95,9 +93,6 @@ pub struct MetaClient {
 
 type NodeConnection = Connection<MetaMessage, MetaReply>;
 
-/// An answer in its old encoding, or from the extended service.
-type EitherEncoding<Base, New> = Appended<Base, New>;
-
 #[derive(Debug)]
 struct NodeConnections {
     all: Vec<Arc<NodeConnection>>,
@@ -107,8 +102,7 @@ struct NodeConnections {
 
 /// A request that can be sent repeatedly, and a function that extracts its answer from the response.
 struct RetriableRequest<'a, T> {
-    /// Makes the request for the release of the node that gets this attempt.
-    make: &'a (dyn Fn(Greeted) -> Result<MetaMessage> + Send + Sync),
+    make: &'a (dyn Fn() -> MetaMessage + Send + Sync),
     take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
     /// How long it is retried while the leader [lacks storage](lacks_storage).
     patience: Duration,
@@ -187,8 +181,7 @@ impl MetaClient {
                 attempt_deadline,
                 last_probes: tokio::sync::Mutex::default(),
             };
-            // After a failure, the first request that depends on the level asks again.
-            drop(client.probe_format_level(&client.target(), PROBE_DEADLINE).await);
+            client.check_release().await?;
             Ok(client)
         })
     }
@@ -218,13 +211,13 @@ impl MetaClient {
         take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
         patience: Duration,
     ) -> Result<T> {
-        let make = &|_| Ok(MetaMessage::Base(make()));
+        let make = &|| MetaMessage::Base(make());
         self.ask(RetriableRequest { make, take, patience, history: &SendHistory::default() }).await
     }
 
     async fn ask<T: Send>(&self, ask: RetriableRequest<'_, T>) -> Result<T> {
         let start = Instant::now();
-        // Every node gets a turn, also when earlier nodes keep naming a leader that does not answer.
+        // Every node gets a turn, also when other nodes keep naming a leader that does not answer.
         let mut turn = self.target();
         let mut target = Arc::clone(&turn);
         let (mut redirects, mut holder) = (0, None::<String>);
@@ -361,8 +354,11 @@ impl MetaClient {
 
 async fn attempt<T>(node: &NodeConnection, ask: &RetriableRequest<'_, T>, deadline: Duration) -> AttemptOutcome<T> {
     let earlier_sends = ask.sends();
-    let make = |greeted| (ask.make)(greeted).inspect(|_| _ = ask.history.sends.fetch_add(1, Ordering::Relaxed));
-    let response = match node.call_as_greeted(make, deadline).await {
+    let make = || {
+        ask.history.sends.fetch_add(1, Ordering::Relaxed);
+        (ask.make)()
+    };
+    let response = match node.call(make, deadline).await {
         Ok(response) => response,
         Err(error) if is_final(error.kind()) => {
             // The refusal of a connection says nothing about earlier attempts.
@@ -399,32 +395,17 @@ fn lacks_storage(error: &Error) -> bool {
     text.starts_with(NO_WRITABLE_NODE) || text == space_is_being_freed().to_string()
 }
 
-/// Whether another attempt is useless. `NameTooLong` and `Unsupported` say that a query has no old encoding.
+/// Whether another attempt is useless.
 fn is_final(kind: ErrorKind) -> bool {
-    use ErrorKind::{InvalidInput, NameTooLong, PermissionDenied, TooLarge, Unsupported};
-    matches!(kind, TooLarge | InvalidInput | PermissionDenied | NameTooLong | Unsupported)
+    use ErrorKind::{InvalidInput, PermissionDenied, TooLarge, Unsupported};
+    matches!(kind, TooLarge | InvalidInput | PermissionDenied | Unsupported)
 }
 
-fn apply_request(command: Command, node: Greeted) -> MetaMessage {
-    if node.is_extended {
-        MetaMessage::New(command.into())
-    } else {
-        MetaMessage::Base(MetaRpcRequest::Apply { command })
-    }
-}
-
-fn apply_reply_in(reply: MetaReply) -> Option<Result<EitherEncoding<MetaResponse, ExtendedResponse>, MetaFault>> {
+fn apply_reply_in(reply: MetaReply) -> Option<Result<ExtendedResponse, MetaFault>> {
     match reply {
-        MetaReply::New(ExtendedRpcResponse::Apply(result)) => {
-            Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
-        }
-        MetaReply::Base(MetaRpcResponse::Apply(result)) => Some(result.map(EitherEncoding::Base)),
+        MetaReply::New(ExtendedRpcResponse::Apply(result)) => Some(result.map_err(ExtendedFault::into_fault)),
         _ => None,
     }
-}
-
-fn query_request(query: MetaQuery, with_hashes: bool) -> MetaRpcRequest {
-    if with_hashes { MetaRpcRequest::QueryWithHashes { query } } else { MetaRpcRequest::Query { query } }
 }
 
 fn query_reply_in(reply: MetaReply) -> Option<Result<QueryReply, MetaFault>> {
@@ -450,14 +431,11 @@ impl MetaStore for MetaClient {
         self.apply_extended(command).await.map(ExtendedResponse::into_base)
     }
 
-    async fn apply_extended(&self, mut command: Command) -> Result<ExtendedResponse> {
+    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
         if command.op.ops().iter().any(|op| op.extended().is_some()) {
             self.require_format_level(command.op.format_level()).await?;
         }
-        if command.op.format_level() >= FORMAT_LEVEL_HASHES && !self.supports_hashes().await? {
-            hash_support::remove_from_request(&mut command.op);
-        }
-        let make = |node| Ok(apply_request(command.clone(), node));
+        let make = || MetaMessage::New(command.clone().into());
         let began = Instant::now();
         let history = &SendHistory::default();
         let attempt = || async {
@@ -474,15 +452,13 @@ impl MetaStore for MetaClient {
             })
         };
         match self.patience.repeat(WaitCause::Metadata, attempt).await {
-            Ok(EitherEncoding::New(response)) => Ok(response),
-            Ok(EitherEncoding::Base(response)) => Ok(ExtendedResponse::of_base(&command.op)(response)),
+            Ok(response) => Ok(response),
             Err(error) => Err(self.fence_rejected_commit(&command, began, error).await),
         }
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        let with_hashes = hash_support::asks_for_stripes(&query) && self.supports_hashes().await?;
-        let make = || query_request(query.clone(), with_hashes);
+        let make = || MetaRpcRequest::QueryWithHashes { query: query.clone() };
         let attempt = || self.ask_once(&make, query_reply_in, META_DEADLINE);
         self.patience.repeat(WaitCause::Metadata, attempt).await
     }
@@ -491,24 +467,14 @@ impl MetaStore for MetaClient {
         if let Some(level) = query.format_level() {
             self.require_format_level(level).await?;
         }
-        let with_hashes = matches!(&query, ExtendedQuery::Names { query, .. } if hash_support::asks_for_stripes(query))
-            && self.supports_hashes().await?;
-        let make = |node: Greeted| match node.is_extended {
-            true => Ok(MetaMessage::New(ExtendedRpcRequest::Query(query.clone()))),
-            false => Ok(MetaMessage::Base(query_request(query.to_base()?, with_hashes))),
-        };
+        let make = || MetaMessage::New(ExtendedRpcRequest::Query(query.clone()));
         let take: fn(_) -> _ = |reply| match reply {
-            MetaReply::New(ExtendedRpcResponse::Query(result)) => {
-                Some(result.map(EitherEncoding::New).map_err(ExtendedFault::into_fault))
-            }
-            reply => Some(query_reply_in(reply)?.map(EitherEncoding::Base)),
+            MetaReply::New(ExtendedRpcResponse::Query(result)) => Some(result.map_err(ExtendedFault::into_fault)),
+            _ => None,
         };
         let history = &SendHistory::default();
         let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, history });
-        match self.patience.repeat(WaitCause::Metadata, attempt).await? {
-            EitherEncoding::New(answer) => Ok(answer),
-            EitherEncoding::Base(reply) => ExtendedAnswer::of_base(&query, reply),
-        }
+        self.patience.repeat(WaitCause::Metadata, attempt).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
@@ -547,10 +513,9 @@ impl MetaStore for MetaClient {
         self.ask_once(&make, taking!(ChangeMembers), META_DEADLINE).await
     }
 
-    /// Sends the report to all nodes, because each may become leader. Nodes of releases without this request return an
-    /// error.
+    /// Sends the report to all nodes, because each may become leader.
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
-        let make = |_| Ok(MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() }));
+        let make = || MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() });
         let history = &SendHistory::default();
         let (take, patience) = (taking!(ReportOpenFiles), Duration::ZERO);
         let ask = RetriableRequest { make: &make, take, patience, history };

@@ -9,7 +9,7 @@ use crate::ids::{ClientId, ClusterId, InodeId, MapVersion, NodeId, NodeUuid, Req
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::{
-    Allocate, Allocation, ClusterMap, ContentChange, FORMAT_LEVEL_HASHES, FsStat, Heartbeat, HeartbeatReply,
+    Allocate, Allocation, ClusterMap, Command, ContentChange, FORMAT_LEVEL, FsStat, Heartbeat, HeartbeatReply,
     LeaseRequest, Listing, MetaOp, MetaQuery, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply,
     OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
@@ -20,7 +20,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -35,7 +35,6 @@ struct Cluster {
     maps_asked: AtomicUsize,
     addrs: Mutex<Vec<String>>,
     reports: Mutex<Vec<(MetaId, OpenFilesReport)>>,
-    format_level: AtomicU32,
     /// The stripes of the last commit, which listings return.
     stripes: Mutex<Vec<Stripe>>,
     /// The responses to the next changes and allocations, in reverse order.
@@ -53,8 +52,6 @@ struct Node {
     /// The leader that the node still believes in, before it hears of the election.
     misled: Mutex<Option<LeaderHint>>,
     attempts: AtomicUsize,
-    /// Whether its state has the first format level, as that of a node that catches up.
-    lags: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +140,7 @@ impl MetaService for Node {
     }
 
     fn format_level(&self) -> u32 {
-        if self.lags.load(Ordering::SeqCst) { 1 } else { self.cluster.format_level.load(Ordering::SeqCst) }
+        FORMAT_LEVEL
     }
 }
 
@@ -160,8 +157,7 @@ impl Fixture {
             let behaviour = Mutex::new(Behaviour::Well);
             let attempts = AtomicUsize::new(0);
             let (cluster, misled) = (Arc::clone(&cluster), Mutex::default());
-            let node =
-                Arc::new(Node { id: MetaId(id), cluster, behaviour, misled, attempts, lags: AtomicBool::new(false) });
+            let node = Arc::new(Node { id: MetaId(id), cluster, behaviour, misled, attempts });
             let offered = Arc::clone(&node);
             nodes.push((node, Running::start(|server| server.meta(offered)).await));
         }
@@ -282,7 +278,7 @@ async fn a_stripe_is_released_after_any_error_unless_an_earlier_attempt_may_have
 }
 
 #[tokio::test]
-async fn hashes_are_sent_when_the_cluster_and_the_client_know_them() {
+async fn commits_and_listings_have_the_hashes_of_shards() {
     let shape = StripeShape::for_content(Profile::DEFAULT, 100);
     let hashes = vec![Some(ShardHash::of(b"label=cat")); 6];
     let stripe = Stripe { id: StripeId(1), shape, nodes: vec![Some(NodeId(1)); 6], hashes };
@@ -291,43 +287,9 @@ async fn hashes_are_sent_when_the_cluster_and_the_client_know_them() {
     let change = ContentChange { stripes: vec![stripe.clone()], ..ContentChange::nothing() };
     let commit = Command { op: MetaOp::Commit { ino: InodeId(2), change }.into(), ..command(1) };
     let list = MetaQuery::List { ino: InodeId::ROOT, after: None, limit: 1, extents: true };
-    let listed = async || match client.query(list.clone()).await.expect("answered") {
-        QueryReply::Listing(listing) => listing.stripes[0].clone(),
-        other => panic!("{other:?}"),
-    };
-    client.apply(commit.clone()).await.expect("applied");
-    assert!(fixture.cluster.stripes.lock()[0].hashes.is_empty(), "earlier releases cannot decode them");
-    fixture.cluster.format_level.store(FORMAT_LEVEL_HASHES, Ordering::SeqCst);
-    while listed().await != stripe {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        client.apply(commit.clone()).await.expect("applied");
-    }
-    // A client of an earlier release sends this request.
-    let connection = Connection::new(fixture.addrs().remove(0), Service::Meta, Endpoint::default());
-    let answer = connection.call(|| MetaRpcRequest::Query { query: list.clone() }, Duration::from_secs(5)).await;
-    let MetaRpcResponse::Query(Ok(QueryReply::Listing(listing))) = answer.expect("answered") else {
-        panic!("no listing")
-    };
-    assert_eq!(listing.stripes, [Stripe { hashes: Vec::new(), ..stripe }]);
-}
-
-/// Regression: a client dropped the hashes for a second after such an answer, and while another call asked.
-#[tokio::test]
-async fn no_commit_loses_its_hashes_because_a_follower_lags() {
-    let shape = StripeShape::for_content(Profile::DEFAULT, 100);
-    let hashes = vec![Some(ShardHash::of(b"label=cat")); 6];
-    let stripe = Stripe { id: StripeId(1), shape, nodes: vec![Some(NodeId(1)); 6], hashes };
-    let fixture = Fixture::start(2).await;
-    fixture.cluster.format_level.store(FORMAT_LEVEL_HASHES, Ordering::SeqCst);
-    fixture.nodes[1].0.lags.store(true, Ordering::SeqCst);
-    let client = MetaClient::connect(fixture.addrs().split_off(1), Endpoint::default()).await.expect("connects");
-    let change = ContentChange { stripes: vec![stripe.clone()], ..ContentChange::nothing() };
-    let commit = async |sequence| {
-        let op = MetaOp::Commit { ino: InodeId(2), change: change.clone() }.into();
-        client.apply(Command { op, ..command(sequence) }).await.expect("applied");
-        assert_eq!(fixture.cluster.stripes.lock()[0], stripe);
-    };
-    tokio::join!(commit(1), commit(2));
+    client.apply(commit).await.expect("applied");
+    let QueryReply::Listing(listing) = client.query(list).await.expect("answered") else { panic!("no listing") };
+    assert_eq!(listing.stripes, [stripe]);
 }
 
 /// Heartbeats, leases and reports do not queue behind the requests of clients.

@@ -26,7 +26,6 @@ mod group_table;
 #[cfg(test)]
 mod group_test;
 mod handshake;
-mod hash_support;
 mod joining;
 mod limits;
 mod meta;
@@ -45,6 +44,7 @@ mod plain_peers;
 mod poll_turns;
 mod pool;
 mod raft;
+mod releases;
 mod request_handler;
 mod resolver;
 mod response_budget;
@@ -95,14 +95,14 @@ pub use secret_joining::join_with_secret;
 pub use security_settings::Security;
 pub use server::Server;
 pub use socket::is_loopback;
-pub use status_queries::{peers_of, suspect_stripes};
+pub use status_queries::suspect_stripes;
 pub use store::StoreClient;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{MetaId, ShardId, StripeId};
 use crate::meta::{
-    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse,
-    OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, OpenFilesReport,
+    QueryReply, Watch, WatchAnswer,
 };
 use crate::security::{JoinReply, JoinRequest};
 use crate::settings::{CONNECT_DEADLINE, SHARD_DEADLINE};
@@ -180,12 +180,16 @@ impl From<Error> for MetaFault {
     }
 }
 
+/// The argument of a method that no peer calls. The method stays, because methods are numbered by their position.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Unused {}
+
 /// Metadata for clients and storage nodes; the methods are those of [`MetaStore`](crate::meta::MetaStore).
 #[tarpc::service]
 pub trait MetaRpc {
-    /// See [`MetaStore::apply`](crate::meta::MetaStore::apply).
-    async fn apply(command: Command) -> Result<MetaResponse, MetaFault>;
-    /// See [`MetaStore::query`](crate::meta::MetaStore::query).
+    /// Commands are messages of the extended service.
+    async fn apply(unused: Unused);
+    /// As `query_with_hashes`, but a node of 0.7 omits the hashes of shards.
     async fn query(query: MetaQuery) -> Result<QueryReply, MetaFault>;
     /// See [`MetaStore::allocate`](crate::meta::MetaStore::allocate).
     async fn allocate(request: Allocate) -> Result<Vec<Allocation>, MetaFault>;
@@ -199,15 +203,14 @@ pub trait MetaRpc {
     async fn join(request: JoinRequest) -> Result<JoinReply, MetaFault>;
     /// See [`MetaService::format_level`].
     async fn format_level() -> u32;
-    /// As `query`, with the hashes of shards. Clients of earlier releases cannot decode them.
+    /// See [`MetaStore::query`](crate::meta::MetaStore::query).
     async fn query_with_hashes(query: MetaQuery) -> Result<QueryReply, MetaFault>;
     /// See [`MetaService::change_members`].
     async fn change_members(request: MembersRequest) -> Result<MembersReply, MetaFault>;
-    /// Introduces the client to this node, which lists it until the connection ends. Sent only if the handshake says that
-    /// the node [knows peers](handshake::Greeted::knows_peers), like the following requests.
+    /// Only unsupported releases send this. It is decoded, so that they learn why they are refused.
     async fn introduce(info: PeerInfo) -> Result<(), Error>;
-    /// The peers that have introduced themselves to this node.
-    async fn peers() -> PeerList;
+    /// The extended service lists the peers.
+    async fn peers(unused: Unused);
     /// See [`MetaService::suspect_stripes`].
     async fn suspect_stripes() -> Result<Vec<StripeId>, MetaFault>;
 }

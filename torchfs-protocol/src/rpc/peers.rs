@@ -1,9 +1,9 @@
 //! [`ConnectedPeers`]: the clients and storage nodes that are connected to a metadata node, for `torchfs status`.
 //!
 //! A client introduces itself when it has connected. Its entry is removed when the connection ends, so there are at most
-//! as many entries as connections. Peers of earlier releases do not introduce themselves and are not listed.
+//! as many entries as connections.
 
-use super::handshake::Greeted;
+use super::releases::{is_unsupported, unsupported_release};
 use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeUuid;
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// The release of this program.
@@ -66,12 +66,12 @@ impl PeerInfo {
     ///
     /// # Errors
     /// `TooLarge`.
-    fn check(&self, user: Option<&str>) -> Result<()> {
+    fn check(&self, user: &str) -> Result<()> {
         let named = match &self.kind {
             PeerKind::Mount(text) | PeerKind::Program(text) => text.len(),
             PeerKind::Store(_) => 0,
         };
-        if self.host.len().max(self.version.len()).max(named).max(user.map_or(0, str::len)) > TEXT_BYTES_MAX {
+        if self.host.len().max(self.version.len()).max(named).max(user.len()) > TEXT_BYTES_MAX {
             let message = format!("a peer introduces itself with more than {TEXT_BYTES_MAX} bytes");
             return Err(Error::new(ErrorKind::TooLarge, message));
         }
@@ -156,7 +156,7 @@ pub struct PeerList {
 pub struct ClientAccount {
     /// The token in its certificate.
     pub token: Option<TokenId>,
-    /// The user that it names. Releases up to 0.2 name none.
+    /// The user that it names.
     pub user: Option<String>,
 }
 
@@ -202,6 +202,8 @@ pub(super) struct PeerEntry {
     addr: Option<IpAddr>,
     token: Option<TokenId>,
     activity: Arc<Mutex<PeerActivity>>,
+    /// Set if the peer has named an unsupported release.
+    refusal: OnceLock<Error>,
 }
 
 impl ConnectedPeers {
@@ -210,7 +212,7 @@ impl ConnectedPeers {
         let mut table = self.0.lock();
         table.next += 1;
         let activity = Arc::new(Mutex::new(PeerActivity { requests: (0.0, Instant::now()), usage: None }));
-        PeerEntry { peers: self.clone(), number: table.next, addr, token, activity }
+        PeerEntry { peers: self.clone(), number: table.next, addr, token, activity, refusal: OnceLock::new() }
     }
 
     /// The peers that are connected now. With `only`, the clients of other tokens are neither listed nor counted.
@@ -241,14 +243,24 @@ impl ConnectedPeers {
 }
 
 impl PeerEntry {
+    /// Refuses an introduction with an unsupported release, and all later requests of its connection.
+    pub(super) fn check_release(&self, introduction: Option<&PeerInfo>) -> Result<()> {
+        if let Some(info) = introduction.filter(|info| is_unsupported(&info.version)) {
+            self.refusal
+                .get_or_init(|| unsupported_release("this machine").context(format!("TorchFS {}", info.version)));
+        }
+        self.refusal.get().cloned().map_or(Ok(()), Err)
+    }
+
     /// Lists the peer, or replaces what it said before.
     ///
     /// # Errors
     /// `TooLarge` for long texts.
-    pub(super) fn introduce(&self, info: PeerInfo, user: Option<String>) -> Result<()> {
-        info.check(user.as_deref())?;
+    pub(super) fn introduce(&self, info: PeerInfo, user: String) -> Result<()> {
+        info.check(&user)?;
         if let Some(addr) = self.addr {
-            let (client, account) = (ConnectedClient { addr, info }, ClientAccount { token: self.token, user });
+            let client = ConnectedClient { addr, info };
+            let account = ClientAccount { token: self.token, user: Some(user) };
             self.peers.0.lock().peers.insert(self.number, (client, account, Instant::now(), self.activity.clone()));
         }
         Ok(())
@@ -264,8 +276,7 @@ impl PeerEntry {
     pub(super) fn author(&self) -> ChangeAuthor {
         let client = match self.peers.0.lock().peers.get(&self.number) {
             Some((client, ClientAccount { user: Some(user), .. }, ..)) => format!("{user}@{}", host_of(client)),
-            Some((client, ..)) => host_of(client),
-            None => self.addr.map(|addr| addr.to_string()).unwrap_or_default(),
+            _ => self.addr.map(|addr| addr.to_string()).unwrap_or_default(),
         };
         ChangeAuthor { token: self.token, client }
     }
@@ -322,7 +333,7 @@ impl Drop for PeerEntry {
 /// A request of a service. Only metadata nodes accept introductions.
 pub(super) trait Introducing: Sized {
     /// The request that introduces this process to a node. `None` if the node accepts none.
-    fn introduction(_introduction: &Introduction, _node: Greeted) -> Option<Self> {
+    fn introduction(_introduction: &Introduction) -> Option<Self> {
         None
     }
 }
@@ -331,11 +342,7 @@ impl Introducing for StoreRpcRequest {}
 
 impl Introducing for RaftRpcRequest {}
 
-impl Introducing for MetaRpcRequest {
-    fn introduction(introduction: &Introduction, node: Greeted) -> Option<Self> {
-        node.knows_peers.then(|| MetaRpcRequest::Introduce { info: introduction.info() })
-    }
-}
+impl Introducing for MetaRpcRequest {}
 
 #[cfg(test)]
 mod tests {
@@ -351,11 +358,13 @@ mod tests {
         let (peers, addr) = (ConnectedPeers::default(), IpAddr::from([10, 0, 0, 1]));
         let [first, second, store, silent] = std::array::from_fn(|_| peers.entry(Some(addr), None));
         let mount = |host| info(host, PeerKind::Mount("/mnt".to_owned()), 0);
-        first.introduce(mount("a"), None).expect("listed");
-        second.introduce(mount("b"), None).expect("listed");
-        store.introduce(info("c", PeerKind::Store(NodeUuid(7)), 0), None).expect("listed");
+        first.introduce(mount("a"), "ada".to_owned()).expect("listed");
+        second.introduce(mount("b"), "ada".to_owned()).expect("listed");
+        store.introduce(info("c", PeerKind::Store(NodeUuid(7)), 0), "ada".to_owned()).expect("listed");
         tokio::time::advance(Duration::from_secs(90)).await;
-        second.introduce(PeerInfo { age_seconds: 90, unfinished_writes: 3, ..mount("b") }, None).expect("replaced");
+        second
+            .introduce(PeerInfo { age_seconds: 90, unfinished_writes: 3, ..mount("b") }, "ada".to_owned())
+            .expect("replaced");
         let list = peers.report(None).list;
         let hosts: Vec<_> =
             list.clients.iter().map(|client| (client.info.host.as_str(), client.info.age_seconds)).collect();
@@ -371,7 +380,7 @@ mod tests {
         let peers = ConnectedPeers::default();
         let connect = |host: &str, kind: PeerKind, token: u32, writes: u64| {
             let entry = peers.entry(Some(IpAddr::from([10, 0, 0, 1])), Some(TokenId(token)));
-            entry.introduce(info(host, kind, writes), Some(format!("user of {host}"))).expect("listed");
+            entry.introduce(info(host, kind, writes), format!("user of {host}")).expect("listed");
             entry
         };
         let program = || PeerKind::Program("train".to_owned());
@@ -404,10 +413,13 @@ mod tests {
         let long = PeerKind::Mount("é".repeat(200));
         let peers = ConnectedPeers::default();
         let entry = peers.entry(Some(IpAddr::from([10, 0, 0, 1])), None);
-        assert_eq!(entry.introduce(PeerInfo::new(long.clone()), None).expect_err("long").kind(), ErrorKind::TooLarge);
+        assert_eq!(
+            entry.introduce(PeerInfo::new(long.clone()), "ada".to_owned()).expect_err("long").kind(),
+            ErrorKind::TooLarge
+        );
         let shortened = Introduction::new(PeerInfo::new(long)).info();
         assert_eq!(shortened.kind, PeerKind::Mount("é".repeat(128)));
-        entry.introduce(shortened.clone(), Some("x".repeat(257))).expect_err("a long user");
-        entry.introduce(shortened, None).expect("listed");
+        entry.introduce(shortened.clone(), "x".repeat(257)).expect_err("a long user");
+        entry.introduce(shortened, "ada".to_owned()).expect("listed");
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a machine without connections is listed. Clients of earlier releases report to metadata once a minute.
+/// How long a machine without connections is listed. Idle clients report to metadata once a minute.
 const LISTED_AFTER_LAST: Duration = Duration::from_secs(600);
 
 /// Maximum number of listed machines.

@@ -10,23 +10,24 @@ use crate::rpc::{RaftRpcRequest, RaftRpcResponse, StoreRpcResponse};
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fmt::Debug;
 use torchfs_corpus::{ReleasedBytes, variants};
 
 #[test]
 fn messages_of_metadata_nodes() {
-    check_frames::<MetaMessage>("meta_requests");
-    check_frames::<MetaReply>("meta_responses");
-    check_frames::<RaftRpcRequest>("raft_requests");
-    check_frames::<RaftRpcResponse>("raft_responses");
+    // No node or client of the release sends these.
+    let unused = ["Base Apply", "Base Peers"];
+    frames::<MetaMessage>("meta_requests").check_except(&unused, variants);
+    frames::<MetaReply>("meta_responses").check_except(&unused, variants);
+    frames::<RaftRpcRequest>("raft_requests").check(variants);
+    frames::<RaftRpcResponse>("raft_responses").check(variants);
 }
 
 #[test]
 fn messages_of_storage_and_cache_nodes() {
-    check_frames::<StoreMessage>("store_requests");
-    check_frames::<StoreRpcResponse>("store_responses");
-    check_frames::<CacheRpcRequest>("cache_requests");
-    check_frames::<CacheRpcResponse>("cache_responses");
+    frames::<StoreMessage>("store_requests").check(variants);
+    frames::<StoreRpcResponse>("store_responses").check(variants);
+    frames::<CacheRpcRequest>("cache_requests").check(variants);
+    frames::<CacheRpcResponse>("cache_responses").check(variants);
 }
 
 /// The length of a stored response decides which ones a replica forgets. So each outcome must get the same encoding.
@@ -58,8 +59,8 @@ fn outcome_of(stored: StoredOutcome) -> Result<ExtendedResponse> {
 }
 
 /// The frames lack the envelope of tarpc, whose deadline depends on the time.
-fn check_frames<T: Serialize + DeserializeOwned + Debug>(name: &'static str) {
-    ReleasedBytes { name, encode: encode_frame::<T>, decode: decode_frame }.check(variants);
+fn frames<T: Serialize + DeserializeOwned>(name: &'static str) -> ReleasedBytes<T, Error> {
+    ReleasedBytes { name, encode: encode_frame::<T>, decode: decode_frame }
 }
 
 fn encode_frame<T: Serialize>(message: &T) -> Vec<u8> {

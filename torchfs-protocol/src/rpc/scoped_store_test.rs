@@ -138,7 +138,7 @@ async fn each_kind_of_read_needs_the_key_of_its_own_shard() {
     let rig = ScopeRig::new().await;
     let client = rig.client(rig.scoped(ClientAccess::ReadOnly));
     let guessed = ReadKey::of(shard(1), &ShardHash::of(b"other bytes"));
-    for id in [shard(1), shard(1).proven_chunks(), shard(1).block_hashes()] {
+    for id in [shard(1), shard(1).proven_chunks()] {
         let read = ShardRead { shard: id, range: 70_000..70_010 };
         let reads = [guessed, key_of(1), key_of(2)].map(|key| KeyedRead { read: read.clone(), key });
         let mut answers = client.get_with_keys(reads.to_vec()).await.expect("answered");
@@ -168,7 +168,7 @@ async fn a_put_neither_changes_a_shard_nor_takes_it_from_its_writer() {
     put(&writer, shard(3), content(10)).await.expect("stored");
     put(&client, shard(3), content(10)).await.expect("the same bytes");
     assert_eq!(kind(put(&client, shard(3), content(9)).await), Some(ErrorKind::Exists));
-    for id in [shard(3).block_hashes(), shard(3).proven_chunks()] {
+    for id in [ShardId { index: 128, ..shard(3) }, shard(3).proven_chunks()] {
         assert_eq!(kind(put(&client, id, content(9)).await), Some(ErrorKind::InvalidInput));
     }
     assert_eq!(kind(client.delete(vec![shard(3)]).await), Some(ErrorKind::PermissionDenied));

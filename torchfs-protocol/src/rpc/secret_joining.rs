@@ -2,7 +2,6 @@
 
 use super::connection::Connection;
 use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
-use super::handshake::Greeted;
 use super::joining::authority_at;
 use super::{Endpoint, MetaFault, Service, mismatch};
 use crate::error::{Error, ErrorKind, Result};
@@ -14,8 +13,8 @@ use futures::future::BoxFuture;
 /// text.
 ///
 /// # Errors
-/// `PermissionDenied` if the metadata nodes have another secret or none, `Unsupported` if their release knows no secrets,
-/// `Unavailable` if none of them answers or leads.
+/// `PermissionDenied` if the metadata nodes have another secret or none, `Unavailable` if none of them answers or
+/// leads.
 #[doc(hidden)]
 pub fn join_with_secret<'a>(
     addrs: &'a [String],
@@ -25,38 +24,24 @@ pub fn join_with_secret<'a>(
     Box::pin(async move {
         let mut failure: Option<Error> = None;
         for addr in addrs {
-            let mut answer = Box::pin(ask(addr, secret, role)).await;
+            let mut answer = Box::pin(prove(addr, secret, role)).await;
             // Nothing proves a hint, so only one is followed.
             if let Err(MetaFault::NotLeader(Some(hint))) = &answer {
                 let leader = hint.addr.clone();
-                answer = Box::pin(ask(&leader, secret, role)).await;
+                answer = Box::pin(prove(&leader, secret, role)).await;
             }
             let error = match answer {
                 Ok(joined) => return Ok(joined),
                 Err(MetaFault::NotLeader(_)) => Error::new(ErrorKind::Unavailable, "no metadata node leads"),
                 Err(MetaFault::Failed(error)) => error,
             };
-            // The nodes differ while a secret or the release is changed, so all are asked. A refusal says more than silence.
+            // The nodes differ while a secret is changed, so all are asked. A refusal says more than silence.
             if failure.as_ref().is_none_or(|earlier| earlier.kind().is_transient()) {
                 failure = Some(error);
             }
         }
         Err(failure.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no metadata node is known")))
     })
-}
-
-/// A node of release 0.3 accepts only the form in its own file, which may be the same one or the plain one.
-async fn ask(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCredentials, Option<String>), MetaFault> {
-    let answer = Box::pin(prove(addr, secret, role)).await;
-    match (&answer, secret.plain_form()) {
-        (Err(MetaFault::Failed(error)), Some(plain)) if error.kind() == ErrorKind::PermissionDenied => {
-            match Box::pin(prove(addr, &plain, role)).await {
-                Err(MetaFault::Failed(error)) if error.kind() == ErrorKind::PermissionDenied => answer,
-                second => second,
-            }
-        }
-        _ => answer,
-    }
 }
 
 async fn prove(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCredentials, Option<String>), MetaFault> {
@@ -66,14 +51,8 @@ async fn prove(addr: &str, secret: &JoinSecret, role: Role) -> Result<(TlsCreden
     let request = secret.request(&authority, role, key.public_key());
     let endpoint = Endpoint::default().secured(TlsConfig::joining(authority)?);
     let connection = Connection::<MetaMessage, MetaReply>::new(addr.to_owned(), Service::Meta, endpoint);
-    let make = |node: Greeted| {
-        if node.is_extended {
-            return Ok(MetaMessage::New(ExtendedRpcRequest::Join(request.clone())));
-        }
-        let message = format!("{addr} runs a release before 0.3, which knows no secrets: upgrade it, or use a token");
-        Err(Error::new(ErrorKind::Unsupported, message))
-    };
-    let answer = match connection.call_as_greeted(make, META_DEADLINE).await? {
+    let make = || MetaMessage::New(ExtendedRpcRequest::Join(request.clone()));
+    let answer = match connection.call(make, META_DEADLINE).await? {
         MetaReply::New(ExtendedRpcResponse::Join(answer)) => answer.map_err(ExtendedFault::into_fault)?,
         _ => return Err(mismatch(addr).into()),
     };

@@ -12,9 +12,9 @@ use crate::group::CacheNodeId;
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 use crate::layout::Profile;
 use crate::meta::{
-    AddedOp, AttrChange, ContentChange, DelegationId, ExtendedOp, ExtendedQuery, FileLock, IfExists, InternalOp,
-    LeaseRequest, LockAction, LockMode, LockOwner, MetaOp, NewInode, NewKind, NodeLoad, OriginId, OriginRecord, Quota,
-    RenameMode, SnapshotOp, SnapshotQuery, XattrMode,
+    AddedOp, AttrChange, Command, ContentChange, DelegationId, ExtendedOp, ExtendedQuery, FileLock, IfExists,
+    InternalOp, LeaseRequest, LockAction, LockMode, LockOwner, MetaOp, MetaResponse, NewInode, NewKind, NodeLoad,
+    OriginId, OriginRecord, Quota, RenameMode, SnapshotOp, SnapshotQuery, XattrMode,
 };
 use crate::placement::FailureDomain;
 use crate::security::{
@@ -330,13 +330,8 @@ fn queries() -> Vec<(MetaQuery, &'static [Role])> {
 }
 
 fn meta_requests() -> Vec<(MetaRpcRequest, &'static [Role])> {
-    let request = RequestId { client: ClientId(1), sequence: 1 };
-    let command = |op: MetaOp| MetaRpcRequest::Apply { command: Command { request, answered_below: 1, op: op.into() } };
-    let mut requests: Vec<_> = operations().into_iter().map(|(op, roles)| (command(op), roles)).collect();
-    requests.extend(queries().into_iter().map(|(query, roles)| (MetaRpcRequest::Query { query }, roles)));
-    // A batch is permitted if all of it is.
-    let ops = vec![MetaOp::ReportShards(vec![shard(1)]), MetaOp::SetProfile { ino: InodeId(2), profile: None }];
-    let batch = Command { request, answered_below: 1, op: crate::meta::MetaRequest::Batch(ops) };
+    let mut requests: Vec<_> =
+        queries().into_iter().map(|(query, roles)| (MetaRpcRequest::Query { query }, roles)).collect();
     let beat = Heartbeat {
         node: NodeId(1),
         uuid: OWN,
@@ -351,11 +346,8 @@ fn meta_requests() -> Vec<(MetaRpcRequest, &'static [Role])> {
     let key = PendingKey::generate().expect("a key").public_key();
     let join = JoinRequest { role: Role::Admin, key, token: None };
     requests.extend([
-        (MetaRpcRequest::Apply { command: batch }, WRITERS),
         (MetaRpcRequest::QueryWithHashes { query: MetaQuery::Open(InodeId(2)) }, READERS),
         (MetaRpcRequest::FormatLevel {}, ALL),
-        (MetaRpcRequest::Introduce { info: PeerInfo::new(PeerKind::Program("p".to_owned())) }, ALL),
-        (MetaRpcRequest::Peers {}, ALL),
         (MetaRpcRequest::SuspectStripes {}, ALL),
         (MetaRpcRequest::Allocate { request: allocate }, WRITERS),
         (MetaRpcRequest::Heartbeat { beat }, OWN_STORE),
@@ -369,14 +361,14 @@ fn meta_requests() -> Vec<(MetaRpcRequest, &'static [Role])> {
     requests
 }
 
-/// Every command in the encoding of the extended service, and every query of that service in both encodings.
+/// Every command, and every query of the extended service in both encodings.
 fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
-    let mut requests = Vec::new();
-    for (request, roles) in meta_requests() {
-        if let MetaRpcRequest::Apply { command } = request {
-            requests.push((MetaMessage::New(command.into()), roles));
-        }
-    }
+    let request = RequestId { client: ClientId(1), sequence: 1 };
+    let command = |op| MetaMessage::New(Command { request, answered_below: 1, op }.into());
+    let mut requests: Vec<_> = operations().into_iter().map(|(op, roles)| (command(op.into()), roles)).collect();
+    // A batch is permitted if all of it is.
+    let ops = vec![MetaOp::ReportShards(vec![shard(1)]), MetaOp::SetProfile { ino: InodeId(2), profile: None }];
+    requests.push((command(crate::meta::MetaRequest::Batch(ops)), WRITERS));
     let lookup = MetaQuery::Lookup { parent: InodeId::ROOT, name: name("a") };
     for query in [
         ExtendedQuery::Origin(OriginId(1)),
@@ -424,8 +416,7 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
         (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: true }), WRITERS),
         (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: false }), ADMIN),
     ] {
-        let (request, op) = (RequestId { client: ClientId(1), sequence: 1 }, MetaOp::from(op).into());
-        requests.push((MetaMessage::New(Command { request, answered_below: 1, op }.into()), roles));
+        requests.push((command(MetaOp::from(op).into()), roles));
     }
     requests
 }
@@ -478,7 +469,7 @@ async fn each_role_sends_each_request() {
     storage.stop().await;
 }
 
-/// The tests of whole clusters check what the service of a scope answers. They cannot send the encodings of release 0.2.
+/// The tests of whole clusters check what the service of a scope answers. They cannot choose the message.
 #[tokio::test]
 async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
     let (authority, role) = (authority(), Role::Client(ClientAccess::ReadWrite));
@@ -492,7 +483,7 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
     let credentials = key.certified(certificate.expect("issued").to_vec(), authority.certificate()).expect("ours");
     let scoped = connect(TlsConfig::new(credentials, Encryption::Remote).expect("valid"));
     let (other, info) = (connect(tls(&authority, role)), PeerInfo::new(PeerKind::Program("other".to_owned())));
-    let introduce = || MetaMessage::Base(MetaRpcRequest::Introduce { info: info.clone() });
+    let introduce = || MetaMessage::New(ExtendedRpcRequest::Introduce { info: info.clone(), user: "bo".to_owned() });
     other.call(introduce, SHARD_DEADLINE).await.expect("answers");
 
     let base = meta_requests().into_iter().map(|(request, roles)| (MetaMessage::Base(request), roles));
@@ -506,11 +497,7 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
         match answer {
             Err(error) => assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{shown}"),
             Ok(MetaReply::Base(MetaRpcResponse::FormatLevel(level))) => assert_eq!(level, SCOPED_LEVEL),
-            Ok(
-                MetaReply::Base(MetaRpcResponse::Introduce(listed))
-                | MetaReply::New(ExtendedRpcResponse::Introduce(listed)),
-            ) => listed.expect("listed"),
-            Ok(MetaReply::Base(MetaRpcResponse::Peers(list))) => assert_eq!(list.client_count, 1, "{list:?}"),
+            Ok(MetaReply::New(ExtendedRpcResponse::Introduce(listed))) => listed.expect("listed"),
             Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) => {
                 assert_eq!(report.accounts, [ClientAccount { token: Some(token), user: Some("ada".to_owned()) }]);
             }
@@ -518,11 +505,14 @@ async fn no_message_of_a_scoped_client_passes_by_the_service_of_its_scope() {
         }
     }
 
-    // A client of release 0.2 is listed with the token of its certificate.
+    // A client without a scope sees the clients of all tokens.
     let answer = other.call(|| MetaMessage::New(ExtendedRpcRequest::Peers), SHARD_DEADLINE).await;
     let Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) = answer else { panic!("{answer:?}") };
     assert_eq!(report.accounts.len(), 2);
-    assert!(report.accounts.contains(&ClientAccount { token: Some(TokenId(5)), user: None }), "{report:?}");
+    assert!(
+        report.accounts.contains(&ClientAccount { token: Some(TokenId(5)), user: Some("bo".to_owned()) }),
+        "{report:?}"
+    );
     server.stop().await;
 }
 

@@ -147,7 +147,7 @@ impl StoreClient {
     /// Returns the progress of the node's scrub, or starts a full pass.
     ///
     /// # Errors
-    /// `PermissionDenied` if only administrators may do that. A node of an earlier release fails to answer.
+    /// `PermissionDenied` if only administrators may do that.
     pub async fn scrub(&self, request: ScrubRequest) -> Result<ScrubStatus> {
         self.scrub_boxed(request).await
     }
@@ -165,10 +165,6 @@ impl ShardStore for StoreClient {
     }
 
     async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
-        if !self.connections_to_put(&data).first().is_extended().await? {
-            let checksums = pages.block_checksums(data.len());
-            return self.put(shard, data, checksums).await;
-        }
         let request =
             || StoreMessage::New(ExtendedStoreRequest::PutHashed { shard, data: data.clone(), pages: pages.clone() });
         answer!(self, self.connections_to_put(&data), data.len(), request, Put)
@@ -188,10 +184,6 @@ impl ShardStore for StoreClient {
     }
 
     async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
-        // An earlier release would close the connection, and so fail the other requests on it.
-        if !self.requests.first().is_extended().await? {
-            return Err(Error::new(ErrorKind::Unsupported, format!("{} runs a release before 0.7", self.addr())));
-        }
         let request = || StoreMessage::New(ExtendedStoreRequest::GetFold { shard, shard_bytes });
         Ok(answer!(self, request, Get)?.data.0)
     }

@@ -12,14 +12,14 @@ use tarpc::RequestName;
 /// A request on a connection to a storage node.
 pub(super) type StoreMessage = Appended<StoreRpcRequest, ExtendedStoreRequest>;
 
-/// The encoding depends on the order of the variants. Nodes before release 0.3 cannot decode any.
+/// The encoding depends on the order of the variants.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ExtendedStoreRequest {
-    /// Answered like `GetMany`. Only clients with a scope send it, whose certificates earlier releases refuse.
+    /// Answered like `GetMany`. Only clients with a scope send it.
     GetWithKeys(Vec<KeyedRead>),
-    /// Answered like `Get`, without checksums. Only for nodes that are [extended](super::handshake::Greeted::is_extended).
+    /// Answered like `Get`, without checksums.
     GetFold { shard: ShardId, shard_bytes: u32 },
-    /// Answered like `Put`. Only for nodes that are extended.
+    /// Answered like `Put`.
     PutHashed { shard: ShardId, data: Payload, pages: PageDigests },
 }
 

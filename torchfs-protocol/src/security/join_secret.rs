@@ -26,7 +26,7 @@ const KEY_CONTEXT: &str = "torchfs 2026-12 secret that admits machines";
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct JoinSecret {
-    /// Of the text as its file has it. Release 0.3 knows only this key, and the token `admin-secret` stems from it.
+    /// Of the text as its file has it. The token `admin-secret` stems from it.
     key: [u8; 32],
     /// Of the text as editors save it: with and without a byte order mark and CR. The first has neither.
     variants: [[u8; 32]; 4],
@@ -104,11 +104,6 @@ impl JoinSecret {
     /// This secret, and the same one from files that editors have saved in other ways.
     pub fn forms(&self) -> impl Iterator<Item = JoinSecret> {
         std::iter::once(self.key).chain(self.variants).map(|key| JoinSecret { key, ..*self })
-    }
-
-    /// The secret without a byte order mark and CR, if its file has one of them.
-    pub(crate) fn plain_form(&self) -> Option<JoinSecret> {
-        self.forms().nth(1).filter(|plain| plain.key != self.key)
     }
 
     /// The token of all administrators that this secret admits to a cluster.
@@ -242,7 +237,11 @@ mod tests {
         let mut secrets = Vec::new();
         for text in texts {
             let saved = JoinSecret::parse(text.as_bytes()).expect("a secret");
-            assert_eq!(saved.key, blake3::derive_key(KEY_CONTEXT, text.trim().as_bytes()), "as in release 0.3");
+            assert_eq!(
+                saved.key,
+                blake3::derive_key(KEY_CONTEXT, text.trim().as_bytes()),
+                "the admin token stems from it"
+            );
             let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
             secrets.extend([saved, JoinSecret::parse(&utf16).expect("a secret")]);
         }

@@ -21,13 +21,13 @@ use torchfs_core::meta::{
 };
 use torchfs_core::namespace::as_publication;
 use torchfs_core::rpc::{
-    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peers_of, renew,
+    Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peer_report_of, renew,
     suspect_stripes,
 };
 use torchfs_core::security::{
     AuthorityPem, JoinRequest, NewToken, PendingKey, Role, SecurityOp, TokenDescription, TokenGrant, TokenId,
 };
-use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, MetaId, NodeId, RequestId, Result};
+use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, MetaId, NodeId, Result};
 use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest};
 use torchfs_tests::wait_until_ok;
 
@@ -82,9 +82,10 @@ enum Request {
 
 /// The rows for one enum. The patterns must cover it, and each has at least one request, which must match it.
 macro_rules! rows {
-    ($kind:ident($type:ty) { $($pattern:pat => [$(($rule:expr, $request:expr)),+ $(,)?]),+ $(,)? }) => {{
+    ($kind:ident($type:ty) { $($pattern:pat => [$(($rule:expr, $request:expr)),+ $(,)?]),+ $(,)? } $(except $unused:pat)?) => {{
         let row_of = |request: &$type| match request {
-            $($pattern => stringify!($pattern)),+
+            $($pattern => stringify!($pattern),)+
+            $($unused => "unused",)?
         };
         vec![$($({
             let request: $type = $request;
@@ -585,9 +586,6 @@ fn members_requests(context: &RowContext<'_>) -> Vec<(Rule, Request)> {
 
 fn rpc_requests(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
     let (file, node) = (at.file.ino, context.node);
-    // Each target gets a request id of its own.
-    let request = RequestId { client: ClientId(file.0), sequence: 1 };
-    let command = Command { request, answered_below: 1, op: create_file(at.directory, "sent", None).into() };
     let profile = at.stripe.shape.profile;
     let allocate = Allocate { profile, stripes: 1, shard_bytes: 1, avoid: Vec::new() };
     let (load, deleted, damaged) = (NodeLoad::default(), Vec::new(), vec![at.stripe.shard(0)]);
@@ -600,7 +598,6 @@ fn rpc_requests(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
     };
     let info = PeerInfo::new(PeerKind::Program(format!("program in {}", at.path)));
     rows!(Rpc(MetaRpcRequest) {
-        MetaRpcRequest::Apply { .. } => [(WRITE, MetaRpcRequest::Apply { command })],
         MetaRpcRequest::Query { .. } => [(READ, MetaRpcRequest::Query { query: MetaQuery::Attr(file) })],
         MetaRpcRequest::QueryWithHashes { .. } => [
             (READ, MetaRpcRequest::QueryWithHashes { query: MetaQuery::Open(file) }),
@@ -620,9 +617,8 @@ fn rpc_requests(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
             (ANYWHERE, MetaRpcRequest::ChangeMembers { request: MembersRequest::List }),
         ],
         MetaRpcRequest::Introduce { .. } => [(ANYWHERE, MetaRpcRequest::Introduce { info })],
-        MetaRpcRequest::Peers {} => [(ANYWHERE, MetaRpcRequest::Peers {})],
         MetaRpcRequest::SuspectStripes {} => [(ANYWHERE, MetaRpcRequest::SuspectStripes {})],
-    })
+    } except MetaRpcRequest::Apply { .. } | MetaRpcRequest::Peers { .. })
 }
 
 /// An answer as it travels.
@@ -724,7 +720,7 @@ async fn send(holder: &TokenHolder, addr: &str, request: Request, expected: &[Ou
 async fn call(holder: &TokenHolder, addr: &str, request: MetaRpcRequest) -> Result<Answer> {
     let (store, endpoint, addrs) = (holder.session.store(), &holder.endpoint, vec![addr.to_owned()]);
     match request {
-        MetaRpcRequest::Apply { command } => store.apply(command).await?.into_single().map(Answer::of),
+        MetaRpcRequest::Apply { unused } | MetaRpcRequest::Peers { unused } => match unused {},
         MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
             store.query(query).await.map(Answer::of)
         }
@@ -733,7 +729,6 @@ async fn call(holder: &TokenHolder, addr: &str, request: MetaRpcRequest) -> Resu
         MetaRpcRequest::Watch { watch } => store.watch(watch).await.map(Answer::of),
         MetaRpcRequest::ReportOpenFiles { report } => store.report_open_files(report).await.map(Answer::of),
         MetaRpcRequest::ChangeMembers { request } => store.change_members(request).await.map(Answer::of),
-        MetaRpcRequest::Peers {} => peers_of(addr, endpoint).await.map(Answer::of),
         MetaRpcRequest::SuspectStripes {} => suspect_stripes(addr, endpoint).await.map(Answer::of),
         MetaRpcRequest::Join { request } => {
             let (credentials, authority_key) = renew(&addrs, endpoint, request.role).await?;
@@ -748,8 +743,8 @@ async fn call(holder: &TokenHolder, addr: &str, request: MetaRpcRequest) -> Resu
         MetaRpcRequest::Introduce { info } => {
             let introduction = Introduction::new(info.clone());
             let _connected = MetaClient::connect(addrs, endpoint.clone().introducing(introduction)).await?;
-            let listed = async || match peers_of(addr, endpoint).await {
-                Ok(Some(list)) if list.clients.iter().any(|client| client.info.kind == info.kind) => Ok(list),
+            let listed = async || match peer_report_of(addr, endpoint).await {
+                Ok(report) if report.list.clients.iter().any(|it| it.info.kind == info.kind) => Ok(report),
                 other => Err(other),
             };
             Ok(Answer::of(wait_until_ok("the client is listed", listed).await))

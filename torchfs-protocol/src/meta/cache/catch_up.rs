@@ -4,15 +4,10 @@
 use super::MetaCache;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClientId;
-use crate::meta::{ExtendedAnswer, ExtendedQuery, LeaseRequest, Watch, WatchAnswer};
-use std::time::Duration;
-use tokio::time::Instant;
+use crate::meta::{ExtendedAnswer, ExtendedQuery, WatchAnswer};
 
 /// Maximum number of answers in one catch-up. The whole feed fits into eight.
 const ANSWERS_MAX: usize = 16;
-
-/// How long a refusal of [`ExtendedQuery::Changes`] counts. The format level of a cluster rises with an upgrade.
-const UNSUPPORTED_TIME: Duration = Duration::from_secs(60);
 
 impl MetaCache {
     /// Learns all changes that were acknowledged before the call, and passes the answers on. Returns `false` if the
@@ -27,7 +22,7 @@ impl MetaCache {
                 }
                 (state.seen, state.restarts)
             };
-            let (answer, last) = self.ask_changes(client, seen, due).await?;
+            let (answer, last) = self.ask_changes(client, seen).await?;
             {
                 let mut state = self.state();
                 state.catch_up_answers += 1;
@@ -45,26 +40,11 @@ impl MetaCache {
         Ok(false)
     }
 
-    /// The changes after `seen`, and a number that no acknowledged change exceeds. `due` is that number, if it is known.
-    async fn ask_changes(&self, client: ClientId, seen: Option<u64>, due: Option<u64>) -> Result<(WatchAnswer, u64)> {
-        if self.state().changes_refused.is_none_or(|at| at.elapsed() >= UNSUPPORTED_TIME) {
-            match self.store.query_extended(ExtendedQuery::Changes { client, seen }).await {
-                Ok(ExtendedAnswer::Changes { answer, last }) => return Ok((answer, last)),
-                Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
-                Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    self.state().changes_refused = Some(Instant::now());
-                }
-                Err(error) => return Err(error),
-            }
+    /// The changes after `seen`, and a number that no acknowledged change exceeds.
+    async fn ask_changes(&self, client: ClientId, seen: Option<u64>) -> Result<(WatchAnswer, u64)> {
+        match self.store.query_extended(ExtendedQuery::Changes { client, seen }).await? {
+            ExtendedAnswer::Changes { answer, last } => Ok((answer, last)),
+            _ => Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
         }
-        // Earlier releases answer `Leave` at once. Under another id, it ends no lease of this client.
-        let watch = |seen| self.store.watch(Watch { client: ClientId(!client.0), seen, wish: LeaseRequest::Leave });
-        let answer = watch(seen).await?;
-        // The answer does not say whether it is cut short, and a scope hides how many changes it had.
-        let last = match due {
-            Some(due) => due,
-            None => watch(None).await?.upto,
-        };
-        Ok((answer, last))
     }
 }

@@ -90,8 +90,6 @@ struct CacheState {
     restarts: u64,
     /// The number of answers to catch-ups.
     catch_up_answers: u64,
-    /// When metadata last answered that it does not know the query for changes.
-    changes_refused: Option<Instant>,
     demand: CacheDemand,
     lease: Option<Lease>,
     /// When the next answer to a watch is overdue.

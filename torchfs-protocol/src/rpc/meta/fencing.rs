@@ -3,7 +3,7 @@
 //! The leader's rejection says nothing about earlier attempts. Even a node that has responded `NotLeader` may have
 //! replicated the change before it stepped down.
 
-use super::{EitherEncoding, MetaClient, RetriableRequest, SendHistory, apply_reply_in, apply_request};
+use super::{MetaClient, MetaMessage, RetriableRequest, SendHistory, apply_reply_in};
 use crate::error::{Error, ErrorKind};
 use crate::meta::{Command, ExtendedResponse, MetaOp, MetaRequest, MetaResponse};
 use crate::settings::{CHANGE_REPEATED_MAX, META_DEADLINE};
@@ -33,13 +33,11 @@ impl MetaClient {
             }
 
             let fence = Command { op: MetaRequest::Batch(Vec::new()), ..*command };
-            let make = &|node| Ok(apply_request(fence.clone(), node));
+            let make = &|| MetaMessage::New(fence.clone().into());
             let history = &SendHistory::default();
             let ask = RetriableRequest { make, take: apply_reply_in, patience: META_DEADLINE, history };
             let is_fenced = match self.ask(ask).await {
-                Ok(EitherEncoding::New(ExtendedResponse::Base(response)) | EitherEncoding::Base(response)) => {
-                    matches!(response, MetaResponse::Batch(replies) if replies.is_empty())
-                }
+                Ok(ExtendedResponse::Base(MetaResponse::Batch(replies))) => replies.is_empty(),
                 _ => false,
             };
 

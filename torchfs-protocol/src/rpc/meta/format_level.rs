@@ -4,71 +4,56 @@
 //! other nodes may lag. A request that depends on the level waits for one of these answers, and fails without one.
 
 use super::{
-    AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, RetriableRequest, SendHistory, attempt, query_reply_in,
+    AttemptOutcome, MetaClient, NodeConnection, PAUSE_MIN, PROBE_DEADLINE, RetriableRequest, SendHistory, attempt,
+    query_reply_in,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::{FORMAT_LEVEL_HASHES, MetaQuery, check_format_level};
-use crate::rpc::extended::{MetaMessage, MetaReply};
+use crate::meta::{FORMAT_LEVEL_0_7, MetaQuery, check_format_level};
+use crate::rpc::extended::{ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
+use crate::rpc::releases::{is_unsupported, unsupported_release};
 use crate::rpc::{MetaRpcRequest, MetaRpcResponse, mismatch};
 use crate::settings::{META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::waits::WaitCause;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// How long the leader's answer counts that the cluster stores no hashes. Each read and commit would ask otherwise.
-const NO_HASHES_TIME: Duration = Duration::from_secs(1);
 
 /// The answers of the metadata nodes.
 #[derive(Debug, Default)]
 pub(super) struct KnownFormatLevel {
     /// The highest level that a node has reported.
     highest: AtomicU32,
-    no_hashes_until: Mutex<Option<Instant>>,
 }
 
 impl MetaClient {
-    /// Whether a node has reported this level, or a higher one.
-    pub(super) fn knows_format_level(&self, level: u32) -> bool {
-        self.format_level.highest.load(Ordering::Relaxed) >= level
+    /// Learns the level from one node, and refuses a node of an unsupported release, whose level is always too low. If the
+    /// node does not respond, the first request that depends on the level asks again.
+    pub(super) async fn check_release(&self) -> Result<()> {
+        let node = self.target();
+        if !self.probe_format_level(&node, PROBE_DEADLINE).await.is_ok_and(|level| level < FORMAT_LEVEL_0_7) {
+            return Ok(());
+        }
+        match node.call(|| MetaMessage::New(ExtendedRpcRequest::Peers), PROBE_DEADLINE).await {
+            Ok(MetaReply::New(ExtendedRpcResponse::Peers(report))) if is_unsupported(&report.list.version) => {
+                Err(unsupported_release(node.addr()))
+            }
+            _ => Ok(()),
+        }
     }
 
-    /// Whether the cluster stores the hashes of shards.
-    pub(super) async fn supports_hashes(&self) -> Result<bool> {
-        // Scopes came after hashes.
-        if self.knows_format_level(FORMAT_LEVEL_HASHES) || self.endpoint.is_scoped() {
-            return Ok(true);
-        }
-        if self.format_level.no_hashes_until.lock().is_some_and(|until| Instant::now() < until) {
-            return Ok(false);
-        }
-        let level = self.wait_for_format_level(FORMAT_LEVEL_HASHES).await?;
-        *self.format_level.no_hashes_until.lock() = Some(Instant::now() + NO_HASHES_TIME);
-        Ok(level >= FORMAT_LEVEL_HASHES)
-    }
-
-    /// Refuses an extended operation or query below its format level. A node of an earlier release cannot decode it, and
-    /// would close the connection without a reason.
+    /// Refuses an operation or query below its format level. A node of 0.7 cannot decode it, and would close the connection
+    /// without a reason.
     pub(super) async fn require_format_level(&self, needed: u32) -> Result<()> {
-        if self.knows_format_level(needed) {
+        if self.format_level.highest.load(Ordering::Relaxed) >= needed {
             return Ok(());
         }
         check_format_level(needed, self.wait_for_format_level(needed).await?)
     }
 
     /// Asks one node once.
-    pub(super) fn probe_format_level<'a>(
-        &'a self,
-        node: &'a NodeConnection,
-        deadline: Duration,
-    ) -> BoxFuture<'a, Result<u32>> {
+    fn probe_format_level<'a>(&'a self, node: &'a NodeConnection, deadline: Duration) -> BoxFuture<'a, Result<u32>> {
         Box::pin(async move {
-            // Nodes from before release 0.1 would close the connection.
-            if !node.knows_peers().await? {
-                return Ok(1);
-            }
             let answer = node.call(|| MetaMessage::Base(MetaRpcRequest::FormatLevel {}), deadline).await?;
             let MetaReply::Base(MetaRpcResponse::FormatLevel(level)) = answer else {
                 return Err(mismatch(node.addr()));
@@ -85,7 +70,7 @@ impl MetaClient {
 
     async fn ask_format_level(&self, needed: u32) -> Result<u32> {
         // Every node reports its level. Only the leader answers a query, and its state is current then.
-        let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
+        let make = &|| MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat });
         let start = Instant::now();
         let history = &SendHistory::default();
         let query = || RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };

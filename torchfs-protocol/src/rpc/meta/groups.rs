@@ -5,22 +5,17 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::meta::{MetaQuery, QueryReply};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use crate::rpc::group_message::{GroupsReply, GroupsRequest};
-use crate::rpc::handshake::Greeted;
 use crate::rpc::{MetaFault, MetaRpcRequest};
 use crate::security::SecurityState;
 use crate::settings::META_DEADLINE;
 
 impl MetaClient {
-    /// Sends a request about cache groups. `None` if the leader runs a release without them.
+    /// Sends a request about cache groups.
     pub(in crate::rpc) async fn ask_groups(
         &self,
         request: &(dyn Fn() -> GroupsRequest + Send + Sync),
-    ) -> Result<Option<GroupsReply>> {
-        let make = |node: Greeted| match node.knows_groups {
-            true => Ok(MetaMessage::New(ExtendedRpcRequest::Groups(request()))),
-            // Any query shows whether this node leads. Otherwise it names the leader, which may run a later release.
-            false => Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat })),
-        };
+    ) -> Result<GroupsReply> {
+        let make = || MetaMessage::New(ExtendedRpcRequest::Groups(request()));
         let history = &SendHistory::default();
         let ask = RetriableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, history };
         Box::pin(self.ask(ask)).await
@@ -36,11 +31,9 @@ impl MetaClient {
     }
 }
 
-fn groups_reply_in(reply: MetaReply) -> Option<Result<Option<GroupsReply>, MetaFault>> {
+fn groups_reply_in(reply: MetaReply) -> Option<Result<GroupsReply, MetaFault>> {
     match reply {
-        MetaReply::New(ExtendedRpcResponse::Groups(result)) => {
-            Some(result.map(Some).map_err(ExtendedFault::into_fault))
-        }
-        reply => Some(query_reply_in(reply)?.map(|_| None)),
+        MetaReply::New(ExtendedRpcResponse::Groups(result)) => Some(result.map_err(ExtendedFault::into_fault)),
+        _ => None,
     }
 }

@@ -15,9 +15,10 @@ use crate::rpc::authorization::{self, Authorizer, Peer};
 use crate::rpc::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use crate::rpc::group_message::{GroupsReply, GroupsRequest};
 use crate::rpc::group_table::GroupConnection;
-use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerReport};
+use crate::rpc::peers::{ConnectedClient, PeerEntry, PeerInfo, PeerReport};
+use crate::rpc::releases::unsupported_release;
 use crate::rpc::request_handler::RequestHandler;
-use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse, hash_support};
+use crate::rpc::{MetaFault, MetaRpcRequest, MetaRpcResponse};
 use crate::security::{JoinReply, JoinRequest, ScopeDirectory, SecretJoinReply, SecretJoinRequest, Subject, TokenId};
 use crate::settings::LIST_BYTES_MAX;
 use async_trait::async_trait;
@@ -199,12 +200,20 @@ fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
 
 /// Whether a node that does not lead may act on the request, or tell something about the cluster.
 fn is_served_by_followers(message: &MetaMessage) -> bool {
-    use MetaRpcRequest::{Join, Peers, ReportOpenFiles};
+    use MetaRpcRequest::{Join, ReportOpenFiles};
     matches!(
         message,
-        MetaMessage::Base(Join { .. } | Peers {} | ReportOpenFiles { .. })
+        MetaMessage::Base(Join { .. } | ReportOpenFiles { .. })
             | MetaMessage::New(ExtendedRpcRequest::Peers | ExtendedRpcRequest::Join(_))
     )
+}
+
+fn introduction_in(message: &MetaMessage) -> Option<&PeerInfo> {
+    match message {
+        MetaMessage::Base(MetaRpcRequest::Introduce { info })
+        | MetaMessage::New(ExtendedRpcRequest::Introduce { info, .. }) => Some(info),
+        _ => None,
+    }
 }
 
 #[async_trait]
@@ -213,6 +222,7 @@ impl RequestHandler for MetaHandler {
     type Response = MetaReply;
 
     fn authorize(&self, message: &MetaMessage, authorizer: &Authorizer) -> Result<()> {
+        self.entry.check_release(introduction_in(message))?;
         if let Peer::Certified(subject, _) = &self.peer {
             self.meta.check_restored_token(subject)?;
         }
@@ -254,14 +264,13 @@ impl RequestHandler for MetaHandler {
             | MetaRpcRequest::ReportOpenFiles { .. }
             | MetaRpcRequest::FormatLevel {}
             | MetaRpcRequest::Introduce { .. }
-            | MetaRpcRequest::Peers {}
             | MetaRpcRequest::SuspectStripes {}
             | MetaRpcRequest::Join { .. }
             | MetaRpcRequest::ChangeMembers { .. } => true,
             MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
                 matches!(query, MetaQuery::Status | MetaQuery::Health | MetaQuery::ShardMoves(_))
             }
-            MetaRpcRequest::Apply { command } => is_urgent_change(&command.op),
+            MetaRpcRequest::Apply { unused } | MetaRpcRequest::Peers { unused } => match *unused {},
             MetaRpcRequest::Allocate { .. } => false,
         }
     }
@@ -281,7 +290,6 @@ impl RequestHandler for MetaHandler {
                 | MetaRpcRequest::Watch { .. }
                 | MetaRpcRequest::ReportOpenFiles { .. }
                 | MetaRpcRequest::Introduce { .. }
-                | MetaRpcRequest::Peers {}
                 | MetaRpcRequest::SuspectStripes {}
         )
     }
@@ -315,7 +323,7 @@ impl RequestHandler for MetaHandler {
                 MetaReply::New(ExtendedRpcResponse::Query(answer.map_err(ExtendedFault::from)))
             }
             MetaMessage::New(ExtendedRpcRequest::Introduce { info, user }) => {
-                MetaReply::New(ExtendedRpcResponse::Introduce(self.entry.introduce(info, Some(user))))
+                MetaReply::New(ExtendedRpcResponse::Introduce(self.entry.introduce(info, user)))
             }
             MetaMessage::New(ExtendedRpcRequest::Peers) => MetaReply::New(ExtendedRpcResponse::Peers(self.peers())),
             MetaMessage::New(ExtendedRpcRequest::Groups(request)) => {
@@ -378,12 +386,8 @@ impl MetaHandler {
         let (meta, requests) = (&self.meta, &*ANSWERED_REQUESTS);
         let answer = |query| requests.watch(&requests.metadata_reads, meta.query(query), is_failure);
         match request {
-            MetaRpcRequest::Apply { command } => {
-                MetaRpcResponse::Apply(self.apply(command).await.map(ExtendedResponse::into_base))
-            }
-            MetaRpcRequest::Query { query } => {
-                MetaRpcResponse::Query(answer(query).await.map(hash_support::remove_from_answer))
-            }
+            MetaRpcRequest::Apply { unused } | MetaRpcRequest::Peers { unused } => match unused {},
+            MetaRpcRequest::Query { query } => MetaRpcResponse::Query(answer(query).await),
             MetaRpcRequest::QueryWithHashes { query } => MetaRpcResponse::QueryWithHashes(answer(query).await),
             MetaRpcRequest::FormatLevel {} => MetaRpcResponse::FormatLevel(meta.format_level()),
             MetaRpcRequest::Allocate { request } => MetaRpcResponse::Allocate(
@@ -404,8 +408,7 @@ impl MetaHandler {
                 MetaRpcResponse::ChangeMembers(meta.change_members(request, self.peer).await)
             }
             MetaRpcRequest::Join { request } => MetaRpcResponse::Join(meta.join(request, self.peer).await),
-            MetaRpcRequest::Introduce { info } => MetaRpcResponse::Introduce(self.entry.introduce(info, None)),
-            MetaRpcRequest::Peers {} => MetaRpcResponse::Peers(self.peers().list),
+            MetaRpcRequest::Introduce { .. } => MetaRpcResponse::Introduce(Err(unsupported_release("this machine"))),
             MetaRpcRequest::SuspectStripes {} => MetaRpcResponse::SuspectStripes(meta.suspect_stripes().await),
         }
     }

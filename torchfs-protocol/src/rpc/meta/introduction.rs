@@ -1,8 +1,6 @@
 //! Keeps the introduction of a client current while it is connected.
 
 use super::{MetaClient, MetaMessage, PROBE_DEADLINE};
-use crate::error::{Error, ErrorKind};
-use crate::rpc::peers::Introducing;
 use futures::future::BoxFuture;
 
 impl MetaClient {
@@ -14,12 +12,9 @@ impl MetaClient {
     fn note_unfinished_writes_boxed(&self, files: u64) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(introduction) = self.endpoint.introduction() else { return };
-            let node = self.target();
-            if introduction.set_unfinished_writes(files) && matches!(node.knows_peers().await, Ok(true)) {
+            if introduction.set_unfinished_writes(files) {
                 // After a failure, the next connection begins with the number.
-                let unlisted = || Error::new(ErrorKind::Unsupported, "the metadata node lists no clients");
-                let introduce = |greeted| MetaMessage::introduction(introduction, greeted).ok_or_else(unlisted);
-                drop(node.call_as_greeted(introduce, PROBE_DEADLINE).await);
+                drop(self.target().call(|| MetaMessage::New(introduction.into()), PROBE_DEADLINE).await);
             }
         })
     }

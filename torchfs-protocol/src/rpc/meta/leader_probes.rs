@@ -47,8 +47,8 @@ impl MetaClient {
     }
 
     async fn probe_others(&self, silent: &NodeConnection, failures: &AttemptFailures) -> Option<String> {
-        // All releases know this query, all roles may send it, and only the leader answers it.
-        let make = &|_| Ok(MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat }));
+        // All roles may send this query, and only the leader answers it.
+        let make = &|| MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat });
         let history = &SendHistory::default();
         let probe = RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };
         let others = self.nodes.lock().all.clone();

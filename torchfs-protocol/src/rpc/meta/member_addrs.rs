@@ -6,7 +6,7 @@
 use super::{MetaClient, NodeConnection, PROBE_DEADLINE};
 use crate::blocking::blocking;
 use crate::error::Result;
-use crate::meta::{FORMAT_LEVEL_MEMBERS, MembersReply, MembersRequest, MetaMember, MetaStore};
+use crate::meta::{MembersReply, MembersRequest, MetaMember, MetaStore};
 use crate::rpc::{Introduction, Service};
 use crate::security::SavedAddrs;
 use futures::future::{BoxFuture, join_all};
@@ -123,21 +123,12 @@ impl MetaClient {
     fn learn_members(&self) -> BoxFuture<'_, Option<Vec<MetaMember>>> {
         Box::pin(async move {
             self.member_query.note_sent();
-            if !self.supports_members().await {
-                return None;
-            }
             let Ok(MembersReply::Members { members, .. }) = self.change_members(MembersRequest::List).await else {
                 return None;
             };
             members.iter().for_each(|member| drop(self.node_at(member.status.addr.clone())));
             Some(members)
         })
-    }
-
-    /// Nodes of earlier releases close the connection after a request that they do not know.
-    async fn supports_members(&self) -> bool {
-        self.knows_format_level(FORMAT_LEVEL_MEMBERS)
-            || matches!(self.probe_format_level(&self.target(), PROBE_DEADLINE).await, Ok(FORMAT_LEVEL_MEMBERS..))
     }
 
     /// Whether a metadata node of this cluster answers at an address.
