@@ -118,18 +118,18 @@ pub struct ShardId {
     pub index: u8,
 }
 
-/// Added to the index of a shard, it names the block hashes of that shard. Stripes have at most 64 shards.
-const BLOCK_HASHES_INDEX: u8 = 128;
+/// Nodes store nothing from this index on. Stripes have at most 64 shards.
+const RESERVED_INDEX: u8 = 128;
 
-/// Added to the index of a shard, it names the proven chunks of that shard. Nodes of earlier releases find no such shard.
+/// Added to the index of a shard, it names the proven chunks of that shard.
 const PROVEN_CHUNKS_INDEX: u8 = 192;
 
-/// Added to the index of a shard, it names bare ranges of that shard. Nodes of earlier releases find no such shard.
+/// Added to the index of a shard, it names bare ranges of that shard.
 const BARE_RANGES_INDEX: u8 = 64;
 
 impl ShardId {
-    /// Names this shard in a read that returns exactly its range, unverified and without checksums or a proof. A store that
-    /// knows no such reads returns `NotFound`. After any error, a read of proven chunks tells the reason.
+    /// Names this shard in a read that returns exactly its range, unverified and without checksums or a proof. After any
+    /// error, a read of proven chunks tells the reason.
     #[doc(hidden)]
     #[must_use]
     pub fn bare_ranges(self) -> ShardId {
@@ -140,14 +140,8 @@ impl ShardId {
     #[doc(hidden)]
     #[must_use]
     pub fn bare_shard(self) -> Option<ShardId> {
-        let index = self.index.checked_sub(BARE_RANGES_INDEX).filter(|_| self.index < BLOCK_HASHES_INDEX)?;
+        let index = self.index.checked_sub(BARE_RANGES_INDEX).filter(|_| !self.is_reserved())?;
         Some(ShardId { index, ..self })
-    }
-
-    /// Names the [block hashes](crate::integrity) of this shard. Storage nodes serve them like a shard.
-    #[must_use]
-    pub fn block_hashes(self) -> ShardId {
-        ShardId { index: self.index | BLOCK_HASHES_INDEX, ..self }
     }
 
     /// Names this shard in a read that returns chunks with their [Merkle proof](crate::integrity).
@@ -163,18 +157,16 @@ impl ShardId {
         Some(ShardId { index, ..self })
     }
 
-    /// Returns the shard whose block hashes this id names. `None` for an ordinary shard. Ask
-    /// [`ShardId::proven_shard`] first: here, its ids name the block hashes of shards that no stripe has.
+    /// Whether nodes refuse to store a shard with this id.
     #[must_use]
-    pub fn hashed_shard(self) -> Option<ShardId> {
-        let index = self.index.checked_sub(BLOCK_HASHES_INDEX)?;
-        Some(ShardId { index, ..self })
+    pub fn is_reserved(self) -> bool {
+        self.index >= RESERVED_INDEX
     }
 
     /// Returns the shard from which a read of this id is answered.
     #[cfg(feature = "network")]
     pub(crate) fn stored_shard(self) -> ShardId {
-        self.proven_shard().or(self.hashed_shard()).or(self.bare_shard()).unwrap_or(self)
+        self.proven_shard().or(self.bare_shard()).unwrap_or(self)
     }
 }
 

@@ -1,10 +1,11 @@
 //! A node stores the page hashes that a writer sends. The scrub finds wrong ones, and has their shard restored.
 
 use torchfs_core::ShardId;
-use torchfs_core::integrity::block_hashes;
+use torchfs_core::integrity::ShardHash;
 use torchfs_core::integrity::pages::PageDigests;
 use torchfs_core::rpc::{Endpoint, StoreClient};
 use torchfs_core::security::{Encryption, Keyring, TlsConfig};
+use torchfs_core::settings::HASH_CHUNK_BYTES;
 use torchfs_core::shard::{ShardRead, ShardStore};
 use torchfs_tests::{Cluster, Noise, wait_until};
 
@@ -33,7 +34,15 @@ fn a_shard_with_forged_page_hashes_is_found_by_the_scrub_and_restored() {
     entries[0] ^= 1;
     client.block_on(store.delete(vec![shard])).expect("deletes");
     client.block_on(store.put_hashed(shard, data.clone(), PageDigests::from_entries(entries))).expect("stores");
-    let has_right_hashes = |store| get(store, shard.block_hashes()).is_ok_and(|hashes| *hashes == block_hashes(&data));
+    // The proof of the last chunk depends on the hash of the first page.
+    let has_right_hashes = |store: &StoreClient| {
+        let last = (data.len() - 1) / HASH_CHUNK_BYTES * HASH_CHUNK_BYTES;
+        let read = ShardRead { shard: shard.proven_chunks(), range: last as u32..data.len() as u32 };
+        client.block_on(store.get(read)).is_ok_and(|proven| {
+            let (chunk, proof) = proven.data.split_at(data.len() - last);
+            ShardHash::of(&data).verify_chunks(data.len(), last, chunk, proof).is_ok()
+        })
+    };
     assert!(!stores.iter().any(has_right_hashes));
 
     cluster.torchfs(["scrub", "--now"]).ok();

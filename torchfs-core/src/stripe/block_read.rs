@@ -25,7 +25,7 @@ pub(super) struct BlockRead {
     pub(super) shard: ShardId,
     pub(super) range: Range<u32>,
     shard_bytes: u32,
-    /// `None` if an earlier release wrote the stripe.
+    /// `None` for a stripe from below format level 4, until the scrub has hashed it.
     hash: Option<ShardHash>,
     pub(super) is_bare: bool,
 }
@@ -83,16 +83,18 @@ impl BlockRead {
     /// Reads the range from a node.
     ///
     /// # Errors
-    /// `Corrupt` if the answer does not match its checksums or the hash, or the error of the node.
+    /// `Corrupt` if the answer does not match its checksums or the hash, `NotFound` if the shard is missing, or another error
+    /// of the node.
     pub(super) async fn run(self, stores: &Arc<dyn ShardStores>, node: NodeId) -> Result<Bytes> {
         let store = stores.store(node).await?;
         let answer = if stores.is_scoped() {
             let reads = vec![self.keyed_request()?];
             let answer = store.get_with_keys(reads).await?.pop();
-            answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "the node sent no response to the read"))??
+            answer.ok_or_else(|| Error::new(ErrorKind::Protocol, "the node sent no response to the read"))?
         } else {
-            store.get(self.request()).await?
+            store.get(self.request()).await
         };
+        let answer = answer.map_err(missing_as_not_found)?;
         offload(self.range.len(), move || self.verify(answer)).await?
     }
 
@@ -114,4 +116,9 @@ impl BlockRead {
         verified.inspect_err(|_| CLIENT_CHECKSUM_FAILURES.increment(1))?;
         Ok(answer.data.slice(..len))
     }
+}
+
+/// Undoes [`error_of_proven_read`](crate::shard::error_of_proven_read).
+fn missing_as_not_found(error: Error) -> Error {
+    if error.kind() == ErrorKind::Stale { error.with_kind(ErrorKind::NotFound) } else { error }
 }

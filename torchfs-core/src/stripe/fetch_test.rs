@@ -182,22 +182,8 @@ async fn a_shard_that_is_being_replaced_is_reported_only_if_it_cannot_be_restore
     }
 }
 
-/// Nodes of earlier releases have no block hashes. Then the whole shard is read.
 #[tokio::test]
-async fn a_range_is_verified_without_block_hashes() {
-    let rig = StripeRig::new(6);
-    let (stripe, content) = rig.write(Profile::DEFAULT, 500_000, 8).await;
-    for node in 1..=6 {
-        rig.memory(NodeId(node)).remove_block_hashes();
-    }
-    rig.assert_reads(&stripe, 70_000..70_001, &content).await;
-    rig.make(Trouble::AltersReplies, &stripe, 0);
-    rig.assert_reads(&stripe, 70_000..70_001, &content).await;
-    assert_eq!(rig.reported().await, [stripe.shard(0)]);
-}
-
-#[tokio::test]
-async fn a_stripe_of_an_earlier_release_is_read_without_hashes() {
+async fn a_stripe_without_hashes_is_read() {
     let rig = StripeRig::new(6);
     let (stripe, content) = rig.write(Profile::DEFAULT, 500_000, 8).await;
     let old = Arc::new(Stripe { hashes: Vec::new(), ..Stripe::clone(&stripe) });

@@ -55,11 +55,9 @@ pub(crate) async fn find_file_hashes(
     let mut rest = &stripes[..];
     while !rest.is_empty() {
         let asked = &rest[..rest.len().min(STRIPES_AT_A_TIME)];
-        let tables = match meta.store().query_extended(ExtendedQuery::FileHashes(asked.to_vec())).await {
-            Ok(ExtendedAnswer::FileHashes(tables)) if (1..=asked.len()).contains(&tables.len()) => tables,
-            Ok(_) => return Err(Error::new(ErrorKind::Protocol, "metadata has not responded with hashes of files")),
-            Err(error) if error.kind() == ErrorKind::Unsupported => break,
-            Err(error) => return Err(error),
+        let tables = match meta.store().query_extended(ExtendedQuery::FileHashes(asked.to_vec())).await? {
+            ExtendedAnswer::FileHashes(tables) if (1..=asked.len()).contains(&tables.len()) => tables,
+            _ => return Err(Error::new(ErrorKind::Protocol, "metadata has not responded with hashes of files")),
         };
         for ((id, _), table) in asked.iter().zip(&tables) {
             by_stripe[id].1.iter().for_each(|(number, range)| found[*number] = table.find(range.clone()));

@@ -12,7 +12,7 @@ use super::fetch::{check_decoded, check_range};
 use super::flow::{ReadRoute, RequestSlot};
 use super::range_read::{FailedRead, SPARE_WAIT, StripeRangeRead};
 use super::{StripeIo, StripeRead, join, offload, run_as_task};
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::FileHash;
 use crate::layout::{ShardRange, Stripe};
@@ -176,11 +176,6 @@ impl StripeIo {
                 tracing::warn!(%node, asked = runs.len(), answered = answers.len(), "responses are missing");
                 return Ok(Vec::new());
             }
-            if runs[0].block.is_bare
-                && answers.iter().all(|it| matches!(it, Err(it) if it.kind() == ErrorKind::NotFound))
-            {
-                self.shared.without_bare_ranges.note(node);
-            }
             offload(request.bytes(), move || {
                 request.runs.iter().zip(answers).map(|(run, answer)| request.verify(run, answer.ok()?)).collect()
             })
@@ -318,7 +313,7 @@ impl<'a> BatchRead<'a> {
             let readers = readers.into_iter().map(|read| (read, reads[read].range.clone())).collect();
             in_flight.push(io.read_span(span, readers).boxed());
         }
-        let pieces = sorted_pieces(io, &reads, &hashes, &others);
+        let pieces = sorted_pieces(&reads, &hashes, &others);
         pieces.iter().for_each(|piece| missing[piece.read] += 1);
         let retry_turns = Arc::new(Semaphore::new(RETRIES_IN_FLIGHT));
         for request in plan(io, &reads, &pieces).into_iter().map(Arc::new) {
@@ -396,19 +391,13 @@ fn find_spans(reads: &[StripeRead]) -> (Vec<(StripeRead, Vec<usize>)>, Vec<usize
 }
 
 /// The pieces of some reads.
-fn sorted_pieces(
-    io: &StripeIo,
-    reads: &[StripeRead],
-    hashes: &[Option<FileHash>],
-    numbers: &[usize],
-) -> Arc<[RangePart]> {
+fn sorted_pieces(reads: &[StripeRead], hashes: &[Option<FileHash>], numbers: &[usize]) -> Arc<[RangePart]> {
     let mut pieces = Vec::with_capacity(numbers.len());
     for &read in numbers {
         let (StripeRead { stripe, range: whole }, hash) = (&reads[read], hashes.get(read).copied().flatten());
         for ShardRange { index, range } in stripe.shape.covering(whole.clone()) {
             let node = stripe.nodes[usize::from(index)];
-            let may_be_bare = node.is_none_or(|node| !io.shared.without_bare_ranges.has(node));
-            let hash = hash.filter(|_| range.len() == whole.len() && may_be_bare);
+            let hash = hash.filter(|_| range.len() == whole.len());
             pieces.push(RangePart { node, shard: stripe.shard(index.into()), range, read, hash });
         }
     }

@@ -186,16 +186,10 @@ async fn no_trouble_changes_a_bare_range() {
 }
 
 #[tokio::test]
-async fn a_node_without_bare_ranges_is_asked_for_them_once() {
+async fn a_node_gets_one_request_for_bare_ranges_and_one_for_proofs() {
     let rig = StripeRig::new(6);
     let (stripe, content) = rig.write(Profile::DEFAULT, LEN, 2).await;
-    let reads_of_first_node = async || {
-        assert_hashed(&rig, &stripe, &content).await;
-        let first = rig.take_requests().remove(0);
-        first.get + first.get_many
-    };
-    assert_eq!(reads_of_first_node().await, 2, "a file that spans two shards needs a proof");
-    rig.memory(stripe.nodes[0].expect("is stored")).set_sends_proofs(false);
-    assert!(reads_of_first_node().await > 2);
-    assert_eq!(reads_of_first_node().await, 1);
+    assert_hashed(&rig, &stripe, &content).await;
+    let first = rig.take_requests().remove(0);
+    assert_eq!(first.get + first.get_many, 2, "a file that spans two shards needs a proof");
 }

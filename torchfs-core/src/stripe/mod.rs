@@ -7,7 +7,7 @@
 //!   damaged or late ones.
 //! - `shard_read` reads or reconstructs whole shards, for repair.
 //! - `many` reads many ranges with few requests. With a hash from `file_hashes`, a small file needs no proof.
-//! - `block_read` verifies what nodes send. `proof_fallback` reads from nodes that send no Merkle proofs.
+//! - `block_read` verifies what nodes send.
 //! - `parity_fit` checks parity for writers, and for the scrub in `parity_check`. `decoding` verifies what parity restores.
 //!   After a mismatch, `parity_audit` finds the wrong shards.
 //! - `packer` assigns small files to positions in shared stripes.
@@ -34,7 +34,6 @@ mod packer;
 mod parity_audit;
 mod parity_check;
 mod parity_fit;
-mod proof_fallback;
 mod range_read;
 mod release;
 mod relocated;
@@ -89,7 +88,6 @@ use bytes::Bytes;
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
 use lookups::StripeLookups;
 use parity_audit::ParityAudits;
-use proof_fallback::{EarlierNodes, ProofFallback};
 use release::ReleaseQueue;
 use relocated::RelocatedStripes;
 use report::DamageReporter;
@@ -132,7 +130,6 @@ struct StripeIoState {
     relocated: Arc<RelocatedStripes>,
     lookups: StripeLookups,
     audits: ParityAudits,
-    without_bare_ranges: EarlierNodes,
     /// `None` for the records of other clients.
     reporter: Option<DamageReporter>,
     writes: write::Writes,
@@ -174,13 +171,11 @@ impl StripeIo {
         let reads = FlowControl::new(stores.clone(), 2 * SMALL_REQUEST_BYTES);
         let sends = FlowControl::new(stores.clone(), 2 * SHARD_BYTES_MAX as u64);
         let writes = write::Writes::default();
-        let stores = ProofFallback::around(stores);
         let spare_requests = InstanceCounter::new(&CLIENT_SPARE_REQUESTS);
         let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
             codes,
-            without_bare_ranges: EarlierNodes::default(),
             audits: ParityAudits::default(),
             lookups: StripeLookups::new(&meta),
             releases: ReleaseQueue::new(meta.clone(), stores.clone()),
@@ -223,7 +218,6 @@ impl StripeIo {
             reads: FlowControl::with_lateness(own.stores.clone(), 2 * SMALL_REQUEST_BYTES, Lateness::Silence),
             sends: own.sends.clone(),
             relocated: Arc::default(),
-            without_bare_ranges: EarlierNodes::default(),
             audits: ParityAudits::default(),
             lookups: StripeLookups::new(&own.meta),
             reporter: None,

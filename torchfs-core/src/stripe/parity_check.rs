@@ -23,7 +23,7 @@ impl StripeIo {
     /// is wrong, the result is the first parity shard without a hash.
     ///
     /// # Errors
-    /// If a shard cannot be read now, or its node is of a release without folds.
+    /// If a shard cannot be read now.
     #[doc(hidden)]
     pub fn check_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<Vec<WrongParity>>> {
         Box::pin(async move {

@@ -183,7 +183,6 @@ mod tests {
             prop_assert!(!passes(start, &shard[range.clone()], &proof_of(&shard, &range)), "altered");
         }
 
-        /// Clients compute proofs from what nodes of earlier releases send.
         #[test]
         fn parts_that_do_not_fit_cause_no_panic(
             offset in prop_oneof![(0..4usize).prop_map(|blocks| blocks * BLOCK_BYTES), 0..4 * BLOCK_BYTES],

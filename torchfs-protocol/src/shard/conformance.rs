@@ -8,7 +8,7 @@ use crate::checksum::{block_checksums, verify_blocks};
 use crate::error::ErrorKind;
 use crate::ids::{ShardId, StripeId};
 use crate::integrity::pages::{PAGED_SHARD_BYTES_MIN, PageDigests};
-use crate::integrity::{ReadKey, ShardHash, block_hashes};
+use crate::integrity::{ReadKey, ShardHash};
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
 use bytes::Bytes;
 use std::ops::Range;
@@ -22,7 +22,7 @@ pub async fn suite(store: Arc<dyn ShardStore>) {
     let store = store.as_ref();
     what_was_put_is_read(store).await;
     ranges_are_widened_and_clipped(store).await;
-    block_hashes_are_served_like_a_shard(store).await;
+    reserved_ids_are_refused(store).await;
     chunks_come_with_their_proof(store).await;
     a_missing_shard_is_not_found(store).await;
     shards_are_immutable(store).await;
@@ -51,8 +51,9 @@ async fn a_shard_with_page_digests_is_checked_and_stored_like_any(store: &dyn Sh
         store.put_hashed(id, content.clone().into(), pages.clone()).await.expect("stores");
     }
     assert_reads(store, id, 0..content.len() as u32, &content).await;
-    let hashes = store.get(ShardRead { shard: id.block_hashes(), range: 0..1 }).await.expect("has block hashes");
-    assert!(*hashes.data == block_hashes(&content));
+    let proven = store.get(ShardRead { shard: id.proven_chunks(), range: 0..1 }).await.expect("has a proof");
+    let (chunk, proof) = proven.data.split_at(HASH_CHUNK_BYTES);
+    ShardHash::of(&content).verify_chunks(content.len(), 0, chunk, proof).expect("the stored hashes are right");
 }
 
 async fn a_shard_is_folded(store: &dyn ShardStore) {
@@ -129,19 +130,10 @@ async fn ranges_are_widened_and_clipped(store: &dyn ShardStore) {
     assert_eq!(kind_of_get(store, id, u32::MAX - 1..u32::MAX).await, ErrorKind::InvalidInput);
 }
 
-async fn block_hashes_are_served_like_a_shard(store: &dyn ShardStore) {
-    let (large, small) = (shard(9, 0), shard(9, 1));
-    let data = bytes(3 * BLOCK_BYTES + 77, 9);
-    put(store, large, &data).await;
-    put(store, small, &data.slice(..BLOCK_BYTES)).await;
-    let read = |shard: ShardId| ShardRead { shard: shard.block_hashes(), range: 0..1 };
-    let answers = store.get_many(vec![read(large), read(small), read(shard(9, 2))]).await.expect("get_many");
-    let kinds: Vec<_> = answers.iter().map(|answer| answer.as_ref().err().map(crate::Error::kind)).collect();
-    assert_eq!(kinds, [None, Some(ErrorKind::NotFound), Some(ErrorKind::NotFound)]);
-    let hashes = store.get(read(large)).await.expect("get");
-    assert_eq!((hashes.offset, &hashes.data.0[..]), (0, &block_hashes(&data)[..]));
-    verify_blocks(&hashes.data, &hashes.checksums).expect("checksums in the answer");
-    let error = store.put(small.block_hashes(), data.clone().into(), block_checksums(&data)).await.expect_err("put");
+async fn reserved_ids_are_refused(store: &dyn ShardStore) {
+    let data = bytes(77, 9);
+    let error =
+        store.put(shard(9, 0).proven_chunks(), data.clone().into(), block_checksums(&data)).await.expect_err("put");
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
 }
 
@@ -152,7 +144,7 @@ async fn only_the_key_of_a_shard_reads_it(store: &dyn ShardStore) {
         put(store, id, &data).await;
         let hash = ShardHash::of(&data);
         let keys = [ReadKey::of(id, &ShardHash::of(b"")), ReadKey::of(id, &hash), ReadKey::of(shard(21, 0), &hash)];
-        for part in [id, id.proven_chunks(), id.block_hashes()] {
+        for part in [id, id.proven_chunks()] {
             let read = ShardRead { shard: part, range: 0..1 };
             let reads = keys.map(|key| KeyedRead { read: read.clone(), key }).to_vec();
             let (plain, denied) = (kind(store.get(read).await), Err(ErrorKind::PermissionDenied));
@@ -165,17 +157,11 @@ async fn only_the_key_of_a_shard_reads_it(store: &dyn ShardStore) {
     }
 }
 
-/// A store may know no proofs. Then it finds none.
 async fn chunks_come_with_their_proof(store: &dyn ShardStore) {
-    let missing = kind_of_get(store, shard(3, 0).proven_chunks(), 0..1).await;
+    assert_eq!(kind_of_get(store, shard(3, 0).proven_chunks(), 0..1).await, ErrorKind::Stale);
     for (index, len) in [100, 5000, BLOCK_BYTES, 5 * BLOCK_BYTES + 77].into_iter().enumerate() {
         let (id, data) = (shard(2, 1 + index as u8), bytes(len, 11));
         put(store, id, &data).await;
-        if missing == ErrorKind::NotFound {
-            assert_eq!(kind_of_get(store, id.proven_chunks(), 0..1).await, ErrorKind::NotFound);
-            continue;
-        }
-        assert_eq!(missing, ErrorKind::Stale);
         let end = len as u32;
         for range in [0..1, end / 3..end / 2, end / 20..end - 90, end - 1..end, 10..end + 5000] {
             let read = ShardRead { shard: id.proven_chunks(), range: range.clone() };

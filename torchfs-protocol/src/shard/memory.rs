@@ -5,7 +5,7 @@
 //! ([`MemoryStore::flip_byte`] and others) is detected in the same way.
 
 use super::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores, error_of_proven_read};
-use crate::checksum::{block_checksums, verify_blocks};
+use crate::checksum::verify_blocks;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::block_hashes;
@@ -18,7 +18,6 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 
 /// One node's shards in memory.
@@ -26,7 +25,6 @@ use tokio::time::Instant;
 pub struct MemoryStore {
     capacity_bytes: u64,
     shards: Mutex<BTreeMap<ShardId, StoredShard>>,
-    sends_proofs: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -47,7 +45,7 @@ impl MemoryStore {
     /// Creates a store with a capacity of `capacity_bytes`.
     #[must_use]
     pub fn with_capacity(capacity_bytes: u64) -> Self {
-        MemoryStore { capacity_bytes, shards: Mutex::default(), sends_proofs: AtomicBool::new(true) }
+        MemoryStore { capacity_bytes, shards: Mutex::default() }
     }
 
     /// Size of all shards.
@@ -87,17 +85,6 @@ impl MemoryStore {
         self.shards.lock().remove(&shard).is_some()
     }
 
-    /// Sets whether the store knows Merkle proofs. Nodes of earlier releases do not.
-    pub fn set_sends_proofs(&self, sends_proofs: bool) {
-        self.sends_proofs.store(sends_proofs, Ordering::Relaxed);
-    }
-
-    /// Removes all block hashes and ends proofs, as if the node were of d9b5c61.
-    pub fn remove_block_hashes(&self) {
-        self.set_sends_proofs(false);
-        self.shards.lock().values_mut().for_each(|held| held.block_hashes = Bytes::new());
-    }
-
     fn damage(&self, shard: ShardId, change: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let mut shards = self.shards.lock();
         let Some(held) = shards.get_mut(&shard) else { return false };
@@ -108,19 +95,16 @@ impl MemoryStore {
     }
 
     fn read(&self, read: &ShardRead) -> Result<ShardBlocks> {
-        if let Some(shard) = read.shard.proven_shard().filter(|_| self.sends_proofs.load(Ordering::Relaxed)) {
+        if let Some(shard) = read.shard.proven_shard() {
             let blocks = self.read(&ShardRead { shard, range: read.range.clone() }).map_err(error_of_proven_read)?;
             let hashes = self.shards.lock().get(&shard).map(|held| held.block_hashes.clone());
             return blocks.into_proven_chunks(&read.range, &hashes.unwrap_or_default());
         }
-        if let Some(shard) = read.shard.bare_shard().filter(|_| self.sends_proofs.load(Ordering::Relaxed)) {
+        if let Some(shard) = read.shard.bare_shard() {
             let range = read.range.start as usize..read.range.end as usize;
             let data = self.shards.lock().get(&shard).and_then(|held| held.data.get(range).map(<[u8]>::to_vec));
             let data = data.ok_or_else(|| error_of_proven_read(missing(shard)))?.into();
             return Ok(ShardBlocks { offset: read.range.start, data, checksums: Vec::new() });
-        }
-        if let Some(shard) = read.shard.hashed_shard() {
-            return self.block_hashes(shard);
         }
         let (data, checksums) = {
             let shards = self.shards.lock();
@@ -141,13 +125,6 @@ impl MemoryStore {
         verify_blocks(&data, &checksums).context(|| format!("shard {}", read.shard))?;
         Ok(ShardBlocks { offset: range.start, data: data.into(), checksums })
     }
-
-    fn block_hashes(&self, shard: ShardId) -> Result<ShardBlocks> {
-        let hashes =
-            self.shards.lock().get(&shard).map(|held| held.block_hashes.clone()).filter(|hashes| !hashes.is_empty());
-        let hashes = hashes.ok_or_else(|| missing(shard.block_hashes()))?;
-        Ok(ShardBlocks { offset: 0, checksums: block_checksums(&hashes), data: hashes.into() })
-    }
 }
 
 fn missing(shard: ShardId) -> Error {
@@ -161,8 +138,8 @@ fn stat_of(shard: ShardId, held: &StoredShard) -> ShardStat {
 #[async_trait]
 impl ShardStore for MemoryStore {
     async fn put(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
-        if shard.hashed_shard().is_some() {
-            return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} names block hashes, not a shard")));
+        if shard.is_reserved() {
+            return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} has a reserved index")));
         }
         if data.is_empty() || data.len() > SHARD_BYTES_MAX {
             let message = format!("shard {shard} of {} bytes; 1 to {SHARD_BYTES_MAX} are possible", data.len());

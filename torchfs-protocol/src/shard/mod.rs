@@ -78,11 +78,8 @@ pub struct ShardStat {
 /// - `get` returns the blocks that cover the range, clipped to the shard's end, checked against the stored checksums. A
 ///   range that is empty or starts at or past the end is `InvalidInput`. A damaged shard is `Corrupt`, a missing one
 ///   `NotFound`. More than [`GET_MANY_MAX`](crate::settings::GET_MANY_MAX) reads at once are `InvalidInput`.
-/// - `get` of the [block hashes](ShardId::block_hashes) of a shard returns all of them as one block, whatever the range.
-///   They are `NotFound` for a shard of one block, and on nodes of earlier releases.
 /// - `get` of the [proven chunks](ShardId::proven_chunks) of a shard returns [`ShardBlocks::into_proven_chunks`] of the
-///   blocks that cover the range, and errors as [`error_of_proven_read`]. A store without proofs, such as a node of an
-///   earlier release, returns `NotFound`. Clients then read blocks.
+///   blocks that cover the range, and errors as [`error_of_proven_read`].
 /// - `delete` of a missing shard is `Ok`.
 /// - No call blocks its caller longer than [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE) without progress.
 ///
@@ -138,7 +135,7 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
         self.put(shard, data, checksums).await
     }
 
-    /// Returns [`fold_shard`] of a whole shard. A node before release 0.7 is `Unsupported`.
+    /// Returns [`fold_shard`] of a whole shard.
     ///
     /// The default reads the shard with `get`, so a wrapper should pass the call on.
     #[doc(hidden)]

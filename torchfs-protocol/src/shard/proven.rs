@@ -37,8 +37,8 @@ impl ShardBlocks {
     }
 }
 
-/// The error that a store returns for a read of proven chunks. A missing shard is `Stale`, because `NotFound` means that
-/// the store knows no proofs.
+/// The error that a store returns for a read of proven chunks. A missing shard is `Stale`, because a client of 0.7 takes
+/// `NotFound` for a node without proofs.
 #[must_use]
 pub fn error_of_proven_read(error: Error) -> Error {
     if error.kind() == ErrorKind::NotFound { error.with_kind(ErrorKind::Stale) } else { error }

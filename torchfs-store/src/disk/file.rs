@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use torchfs_core::checksum::{block_checksums, verify_blocks};
+use torchfs_core::checksum::verify_blocks;
 use torchfs_core::direct_io::AlignedBuffer;
 use torchfs_core::integrity::pages::PAGE_BYTES;
 use torchfs_core::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
@@ -72,8 +72,6 @@ pub enum ShardPart {
     Data(Range<u32>),
     /// The chunks that cover this range, with their Merkle proof.
     ProvenChunks(Range<u32>),
-    /// The block hashes, as if they were one block.
-    BlockHashes,
 }
 
 /// A read of a part of a shard.
@@ -220,12 +218,8 @@ impl ShardFile {
 
     /// Returns the bytes of the shard that a part asks for.
     fn range_of(&self, part: &ShardPart) -> Range<usize> {
-        match part {
-            ShardPart::Data(range) | ShardPart::ProvenChunks(range) => {
-                range.start as usize..range.end.min(self.header.bytes) as usize
-            }
-            ShardPart::BlockHashes => 0..0,
-        }
+        let (ShardPart::Data(range) | ShardPart::ProvenChunks(range)) = part;
+        range.start as usize..range.end.min(self.header.bytes) as usize
     }
 
     /// How to read a part, if no other thread uses this file. See [`pread::access_for`].
@@ -249,8 +243,7 @@ impl ShardFile {
     /// Reads a part of the shard.
     ///
     /// # Errors
-    /// `NotFound` for the block hashes of a shard of one block, `InvalidInput` for a range outside the shard,
-    /// `PermissionDenied` for a wrong key, `Corrupt`, or I/O errors.
+    /// `InvalidInput` for a range outside the shard, `PermissionDenied` for a wrong key, `Corrupt`, or I/O errors.
     pub fn read(&self, read: &ShardPartRead, mode: DiskAccess) -> Result<ShardBlocks> {
         let checked = || {
             if let Some(key) = &read.key {
@@ -267,7 +260,6 @@ impl ShardFile {
                 }
                 ShardPart::Data(_) => self.blocks(&range, mode),
                 ShardPart::ProvenChunks(_) => self.proven_chunks(&range, mode),
-                ShardPart::BlockHashes => self.block_hashes(mode),
             }
         };
         checked().context(|| self.path.display())
@@ -365,15 +357,6 @@ impl ShardFile {
             }
             Err(error) => Err(error),
         }
-    }
-
-    fn block_hashes(&self, mode: DiskAccess) -> Result<ShardBlocks> {
-        let hashes = self.hashes(mode)?;
-        if hashes.is_empty() {
-            let message = format!("shard {} has one block and no block hashes", self.header.shard);
-            return Err(Error::new(ErrorKind::NotFound, message));
-        }
-        Ok(ShardBlocks { offset: 0, checksums: block_checksums(hashes), data: hashes.to_vec().into() })
     }
 }
 

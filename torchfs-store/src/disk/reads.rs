@@ -76,10 +76,9 @@ impl DiskStore {
             }
             let (start, size) =
                 (range.start, if range.len() < DIRECT_BYTES_MIN { ReadSize::Small } else { ReadSize::Large });
-            let (shard, part) = match (shard.proven_shard(), shard.hashed_shard()) {
-                (Some(shard), _) => (shard, ShardPart::ProvenChunks(range)),
-                (None, Some(shard)) => (shard, ShardPart::BlockHashes),
-                (None, None) => (shard, ShardPart::Data(range)),
+            let (shard, part) = match shard.proven_shard() {
+                Some(shard) => (shard, ShardPart::ProvenChunks(range)),
+                None => (shard, ShardPart::Data(range)),
             };
             wanted.push(NumberedRead { shard, start, size, wanted: ShardPartRead { part, key }, number });
         }
@@ -96,7 +95,7 @@ impl DiskStore {
         wanted.sort_unstable_by_key(|read| read.number);
         let finish = |((_, answer), read): (NumberedAnswer, NumberedRead)| match read.wanted.part {
             ShardPart::ProvenChunks(_) => answer.map_err(error_of_proven_read),
-            ShardPart::Data(_) | ShardPart::BlockHashes => answer,
+            ShardPart::Data(_) => answer,
         };
         let mut answers: Vec<_> = answers.into_iter().zip(wanted).map(finish).collect();
         answers.resize_with(count, || Err(too_many_bytes()));

@@ -6,7 +6,6 @@ use std::fs;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 use torchfs_core::checksum::block_checksums;
-use torchfs_core::integrity::block_hashes;
 use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::shard::conformance;
@@ -103,7 +102,6 @@ async fn a_flipped_bit_anywhere_never_gives_wrong_bytes() {
         let mut bad = good.clone();
         bad[at] ^= 0x40;
         fs::write(&path, &bad).expect("writes");
-        assert_eq!(get_kind(&store, id.block_hashes()).await, ErrorKind::Corrupt, "byte {at}");
         assert_eq!(get_kind(&store, id.proven_chunks()).await, ErrorKind::Corrupt, "byte {at}");
         assert_eq!(store.read_hash(id).await.expect("reads"), None);
     }
@@ -165,7 +163,7 @@ async fn the_put_of_a_client_with_a_scope_changes_no_file() {
             fs::write(&path, &file).expect("writes");
             assert_eq!(put_scoped(id, &other).await, Err(ErrorKind::Exists));
             assert_eq!(put_scoped(id, &data.slice(..10)).await, Err(ErrorKind::Exists));
-            assert_eq!(put_scoped(id.block_hashes(), &other).await, Err(ErrorKind::InvalidInput));
+            assert_eq!(put_scoped(ShardId { index: 128, ..id }, &other).await, Err(ErrorKind::InvalidInput));
             assert_eq!(put_scoped(id.proven_chunks(), &other).await, Err(ErrorKind::InvalidInput));
             assert!(fs::read(&path).expect("reads") == file);
         }
@@ -255,7 +253,6 @@ async fn block_hashes_of_a_file_of_format_1_are_computed() {
     assert!(file.len() < fs::read(&path).expect("reads").len());
     fs::write(&path, file).expect("writes");
     assert_eq!(get(&store, id).await.expect("held"), data);
-    assert_eq!(get(&store, id.block_hashes()).await.expect("computed"), block_hashes(&data));
     assert_eq!(get_with_key(&store, id, &data).await.expect("the key fits"), data.slice(..BLOCK_BYTES));
     assert_eq!(get_with_key(&store, id, b"").await.expect_err("another key").kind(), ErrorKind::PermissionDenied);
     let proven = store.get(ShardRead { shard: id.proven_chunks(), range: 1024..2048 }).await.expect("computed");

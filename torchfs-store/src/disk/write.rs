@@ -38,8 +38,8 @@ pub enum SentDigests {
 /// # Errors
 /// See [`ShardStore`](torchfs_core::shard::ShardStore).
 pub fn put(inner: &Inner, shard: ShardId, data: &[u8], digests: SentDigests, damaged: DamagedFile) -> Result<()> {
-    if shard.hashed_shard().is_some() {
-        return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} names block hashes, not a shard")));
+    if shard.is_reserved() {
+        return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} has a reserved index")));
     }
     if !is_shard_length(data.len()) {
         let message = format!("shard {shard} of {} bytes; 1 to {SHARD_BYTES_MAX} are possible", data.len());

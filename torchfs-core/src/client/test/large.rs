@@ -1,7 +1,7 @@
 //! Tests a file that is much larger than the allowed memory.
 
 use super::ClientRig;
-use crate::checksum::{block_checksums, verify_blocks};
+use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::block_hashes;
@@ -45,20 +45,18 @@ impl ShardStore for WordStore {
     }
 
     async fn get(&self, read: ShardRead) -> Result<ShardBlocks> {
-        let shard = read.shard.hashed_shard().unwrap_or(read.shard);
+        let shard = read.shard.proven_shard().unwrap_or(read.shard);
         let known = self.shards.lock().get(&shard).cloned();
         let known = known.filter(|_| shard.index < Profile::DEFAULT.data);
         let (first, len, checksums, hashes) = known.ok_or_else(|| Error::new(ErrorKind::NotFound, "no such shard"))?;
-        if shard != read.shard {
-            return Ok(ShardBlocks { offset: 0, checksums: block_checksums(&hashes), data: hashes.into() });
-        }
         let range = widen_to_blocks(&read.range, len as u32);
         let bytes = (range.end - range.start) as usize;
         let data = words(first + u64::from(range.start) / 8, bytes / 8);
         let block = range.start as usize / BLOCK_BYTES;
         let checksums = checksums[block..block + bytes.div_ceil(BLOCK_BYTES)].to_vec();
         verify_blocks(&data, &checksums)?;
-        Ok(ShardBlocks { offset: range.start, data: data.into(), checksums })
+        let blocks = ShardBlocks { offset: range.start, data: data.into(), checksums };
+        if shard == read.shard { Ok(blocks) } else { blocks.into_proven_chunks(&read.range, &hashes) }
     }
 
     async fn get_many(&self, reads: Vec<ShardRead>) -> Result<Vec<Result<ShardBlocks>>> {
