@@ -52,7 +52,7 @@ pub async fn run(args: KeeperArgs) -> Result<()> {
 }
 
 /// Tells the driver that the mount can be bound.
-pub async fn announce(directory: &MountDirectory) -> Result<File> {
+async fn announce(directory: &MountDirectory) -> Result<File> {
     // As a mount of its own, `.torchfs` takes orders also where the volume is bound read-only.
     let control = directory.mountpoint().join(".torchfs");
     // An earlier keeper may have bound it.

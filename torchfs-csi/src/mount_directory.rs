@@ -20,8 +20,7 @@ use std::path::{Path, PathBuf};
 pub struct BindTarget {
     pub path: PathBuf,
     pub access: BindAccess,
-    /// Release 0.3 did not record it.
-    pub request: Option<TargetRequest>,
+    pub request: TargetRequest,
 }
 
 /// What the kubelet has asked for. A read-only token gets less.
@@ -36,7 +35,7 @@ pub struct TargetRequest {
 pub enum MountPhase {
     /// The supervisor exists.
     Running,
-    /// The keeper holds the mount, so it can be bound. In pods of release 0.3, the supervisor says this too.
+    /// The keeper holds the mount, so it can be bound.
     Ready,
 }
 
@@ -203,7 +202,8 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let directory = MountDirectory(state.path().join("key"));
         let settings = crate::settings::tests::parse(&[("path", "/data")]).unwrap();
-        let target = BindTarget { path: "/pods/1".into(), access: BindAccess::ReadOnly, request: None };
+        let request = TargetRequest { volume_id: "data".to_owned(), access: BindAccess::ReadWrite };
+        let target = BindTarget { path: "/pods/1".into(), access: BindAccess::ReadOnly, request };
         for _ in 0..2 {
             directory.create(&settings).unwrap();
             directory.add_target(&target).unwrap();
@@ -214,12 +214,6 @@ mod tests {
             found.remove_target(&target.path).unwrap();
             assert!(!found.is_used().unwrap());
         }
-    }
-
-    #[test]
-    fn a_target_of_release_0_3_is_read() {
-        let target: BindTarget = serde_json::from_str(r#"{"path":"/pods/1","access":"ReadWrite"}"#).unwrap();
-        assert_eq!(target, BindTarget { path: "/pods/1".into(), access: BindAccess::ReadWrite, request: None });
     }
 
     #[test]

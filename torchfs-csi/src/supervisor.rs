@@ -5,7 +5,6 @@
 
 use crate::cpu_weight::CpuWeight;
 use crate::error::{FileContext, Result};
-use crate::keeper::announce;
 use crate::mount_directory::{MountDirectory, MountPhase};
 use crate::mount_table::{MountInfoText, detach, remove_mountpoint};
 use std::io::{ErrorKind, Write};
@@ -34,9 +33,9 @@ pub struct SupervisorArgs {
     metrics: Option<String>,
     #[command(flatten)]
     weight: CpuWeight,
-    /// Another container runs `keep`. A pod of release 0.3 has none, also if it restarts with this program
-    #[arg(long)]
-    has_keeper: bool,
+    /// Another container runs `keep`. It is required, so that a pod without one fails at its start
+    #[arg(long = "has-keeper", required = true)]
+    _has_keeper: bool,
     /// The directory that the driver has prepared
     directory: PathBuf,
 }
@@ -47,9 +46,6 @@ pub async fn run(args: SupervisorArgs) -> Result<()> {
     let directory = MountDirectory(args.directory.clone());
     let _running = directory.enter(MountPhase::Running)?;
     let mountpoint = directory.mountpoint();
-    if !args.has_keeper {
-        detach(&mountpoint)?;
-    }
     match std::fs::create_dir(&mountpoint) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         created => created.on("create", &mountpoint)?,
@@ -57,10 +53,7 @@ pub async fn run(args: SupervisorArgs) -> Result<()> {
 
     // It resumes the mount that the keeper holds, or else replaces a dead one.
     let mut command = directory.program(&args.meta).command();
-    command.arg("mount");
-    if args.has_keeper {
-        command.arg("--keeper").arg(directory.keeper_socket());
-    }
+    command.arg("mount").arg("--keeper").arg(directory.keeper_socket());
     command.args(directory.settings()?.flags()).arg("--cache-dir").arg(directory.cache());
     command.args(args.metrics.iter().map(|address| format!("--metrics={address}")));
     // A read-only token would get a read-only mount, whose `.torchfs` is a link that leads nowhere in other pods.
@@ -68,23 +61,17 @@ pub async fn run(args: SupervisorArgs) -> Result<()> {
     let mut server = command.arg(&mountpoint).stderr(Stdio::piped()).spawn().on("run", "torchfs".as_ref())?;
     let log = tokio::spawn(relay_log(server.stderr.take().expect("is piped"), directory.clone()));
     let outcome = tokio::select! {
-        outcome = supervise(&directory, server, &mut terminate, &args) => outcome,
+        outcome = supervise(&directory, server, &mut terminate) => outcome,
         never = args.weight.apply_forever(|message| directory.add_notice("MountWithoutWeight", message)) => match never {},
     };
     let _ = timeout(LOG_PATIENCE, log).await;
     outcome
 }
 
-async fn supervise(
-    directory: &MountDirectory,
-    mut server: Child,
-    terminate: &mut Signal,
-    args: &SupervisorArgs,
-) -> Result<()> {
+async fn supervise(directory: &MountDirectory, mut server: Child, terminate: &mut Signal) -> Result<()> {
     let mountpoint = directory.mountpoint();
     tokio::select! {
         ended = server.wait() => return Err(Status::aborted(format!("torchfs mount has ended with {}", ended?))),
-        failed = announce_alone(directory), if !args.has_keeper => failed?,
         released = until_released(directory, terminate) => released?,
     }
     if MountInfoText::read()?.device(&mountpoint).is_none() {
@@ -110,15 +97,6 @@ async fn relay_log(log: ChildStderr, directory: MountDirectory) {
                 .add_notice("MountRestarted", &format!("its server {cause}, and programs paused until the next one"));
         }
     }
-}
-
-/// Does the keeper's part in a pod without one. Returns only if that fails.
-async fn announce_alone(directory: &MountDirectory) -> Result<()> {
-    while MountInfoText::read()?.device(&directory.mountpoint()).is_none() {
-        sleep(POLL_INTERVAL).await;
-    }
-    let _ready = announce(directory).await?;
-    std::future::pending().await
 }
 
 async fn until_released(directory: &MountDirectory, terminate: &mut Signal) -> Result<()> {

@@ -93,7 +93,7 @@ impl VolumePublisher {
 
     /// The only request that the driver sends to a mount. One that hangs blocks at most one thread.
     pub async fn usage(&self, volume_id: &str, target: &Path) -> Result<StatVfs> {
-        let is_volume = |record: &BindTarget| record.request.as_ref().is_none_or(|asked| asked.volume_id == volume_id);
+        let is_volume = |record: &BindTarget| record.request.volume_id == volume_id;
         let Some((directory, _)) = self.owner(target)?.filter(|(_, record)| is_volume(record)) else {
             return Err(Status::not_found(format!("{volume_id} is not published at {}", target.display())));
         };
@@ -182,7 +182,7 @@ impl VolumePublisher {
     fn check_only_target(&self, request: &PublishRequest) -> Result<()> {
         for directory in self.state.mounts()? {
             for BindTarget { path, request: asked, .. } in directory.targets()? {
-                if path != request.path && asked.is_some_and(|asked| asked.volume_id == request.target.volume_id) {
+                if path != request.path && asked.volume_id == request.target.volume_id {
                     let message =
                         format!("the access mode permits only one pod, and {} has the volume", path.display());
                     return Err(Status::failed_precondition(message));
@@ -204,7 +204,7 @@ impl VolumePublisher {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             created => created.on("create", &request.path)?,
         }
-        directory.add_target(&BindTarget { path: request.path.clone(), access, request: Some(request.target.clone()) })
+        directory.add_target(&BindTarget { path: request.path.clone(), access, request: request.target.clone() })
     }
 
     /// Finds the mistakes of a volume's author, before a pod is created for them.
@@ -356,8 +356,8 @@ fn check_shared(target: &Path) -> Result<()> {
 
 fn check_repeat(record: &BindTarget, request: &PublishRequest) -> Result<()> {
     let difference = match &record.request {
-        Some(earlier) if earlier.volume_id != request.target.volume_id => "another volume".to_owned(),
-        Some(earlier) if earlier.access != request.target.access => format!("the volume as {:?}", earlier.access),
+        earlier if earlier.volume_id != request.target.volume_id => "another volume".to_owned(),
+        earlier if earlier.access != request.target.access => format!("the volume as {:?}", earlier.access),
         _ => return Ok(()),
     };
     Err(Status::already_exists(format!("{} already has {difference}", record.path.display())))

@@ -21,7 +21,7 @@ kind: Deployment
 metadata:
   {{- include "torchfs.driver.metadata" $controller | nindent 2 }}
 spec:
-  # Only the holder of the Lease acts. A controller of release 0.3 knows none, so it must end first.
+  # Only the holder of the Lease acts.
   replicas: 1
   strategy: {type: Recreate}
   selector:
