@@ -97,8 +97,7 @@ impl BackgroundWork {
         Ok(delete_all(self.store.clone(), shards).await.len())
     }
 
-    /// Deletes shards that another node has now. Metadata of an earlier release does not know the query, and moves
-    /// none.
+    /// Deletes shards that another node has now.
     async fn delete_moved(&self, shards: &[ShardId]) -> Result<usize> {
         let (node, mut deleted, mut silent) = (*self.number.borrow(), 0, BTreeSet::new());
         for some in shards.chunks(STRIPES_AT_ONCE) {

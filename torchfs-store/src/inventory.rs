@@ -12,8 +12,8 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::integrity::ShardHash;
-use torchfs_core::meta::{MetaOp, MetaSession, NodeShard};
-use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
+use torchfs_core::meta::{MetaSession, NodeShard};
+use torchfs_core::{NodeId, Result, ShardId, StripeId};
 use tracing::{info, warn};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
@@ -85,7 +85,7 @@ async fn compare_some(
                 meta.report_shards(missing).await?;
             }
             if !good.is_empty() {
-                report_good(meta, registration.node, good).await?;
+                meta.report_hashes(registration.node, good).await?;
             }
         }
         *after = page.last().map(|last| last.shard.stripe);
@@ -93,17 +93,6 @@ async fn compare_some(
         if page.is_empty() || shards_left == 0 {
             return Ok(differences);
         }
-    }
-}
-
-async fn report_good(meta: &MetaSession, node: NodeId, good: Vec<(ShardId, ShardHash)>) -> Result<()> {
-    let shards = good.iter().map(|(shard, _)| *shard).collect();
-    match meta.report_hashes(node, good).await {
-        // Some metadata nodes run an earlier release.
-        Err(error) if error.kind() == ErrorKind::Unsupported => {
-            meta.apply_for_done(MetaOp::ReportGoodShards(shards)).await
-        }
-        reported => reported,
     }
 }
 

@@ -25,8 +25,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// now, and the leader's replies may be delayed.
 const REGISTRATION_TIMEOUT: Duration = NODE_DOWN_AFTER.saturating_add(Duration::from_secs(1));
 
-/// How long a node without shards waits to learn whether files need some from it. Metadata nodes of an earlier release
-/// never answer.
+/// How long a node without shards waits to learn whether files need some from it.
 const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between log messages while the node waits for metadata.

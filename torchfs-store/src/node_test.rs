@@ -92,7 +92,6 @@ impl MetaStore for FakeMeta {
                 (uuid, addr, domain, capacity_bytes)
             }
             MetaRequest::Single(MetaOp::ReportShards(shards)) => return Ok(state.mark(&shards, true)),
-            MetaRequest::Single(MetaOp::ReportGoodShards(shards)) => return Ok(state.mark(&shards, false)),
             MetaRequest::Single(MetaOp::ReportHashes { hashes, .. }) => {
                 let shards: Vec<ShardId> = hashes.into_iter().map(|(shard, _)| shard).collect();
                 return Ok(state.mark(&shards, false));

@@ -4,7 +4,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use torchfs_core::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
-use torchfs_core::{ErrorKind, NodeId, Result, StripeId};
+use torchfs_core::{NodeId, Result, StripeId};
 
 /// Stripes that were written without the node hold it while repair mends them. Repair looks every five seconds.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(20);
@@ -49,11 +49,8 @@ impl ReadinessCheck {
     }
 }
 
-/// Why the next machine must wait for stripes that are being spread. A leader of an earlier release spreads none by itself.
+/// Why the next machine must wait for stripes that are being spread.
 async fn crowding(meta: &MetaSession) -> Result<Option<String>> {
-    if meta.overview().await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
-        return Ok(None);
-    }
     Ok(match meta.machine_health().await?.stripes {
         None => Some("the metadata leader is still counting the stripes".to_owned()),
         Some(StripeSpread { failures_tolerated: Some(0), crowded_stripes: stripes @ 1.. }) => {

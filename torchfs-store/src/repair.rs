@@ -20,7 +20,7 @@ use tracing::{debug, info, warn};
 /// Pause after the answer that there is nothing to repair.
 const IDLE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Maximum pause after metadata did not answer. Nodes of an earlier release do not know the query.
+/// Maximum pause after metadata did not answer.
 const FAILURE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// After this time, a change that metadata has not answered can no longer take effect: another leader leads by then.

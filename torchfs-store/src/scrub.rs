@@ -4,7 +4,7 @@
 //! Each shard has a fixed point in the period, derived from its id. Each hour the node reads the shards whose point has
 //! passed since the last pass. A restart delays them but skips none.
 //!
-//! - Shards that earlier releases wrote have no hash in metadata. The node reports it when it reads them. A small
+//! - Shards from below format level 4 have no hash in metadata. The node reports it when it reads them. A small
 //!   node does so in the next pass, whenever their turn is.
 //! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
@@ -68,7 +68,7 @@ impl ScrubResult {
         if self.unchecked > 0 {
             warn!(
                 stripes = self.unchecked,
-                "parity was not checked, because shards are missing, or their nodes are down or run a release before 0.7; \
+                "parity was not checked, because shards are missing, or their nodes are down; \
                  the next scrub or `torchfs fsck --read-data` checks it"
             );
         }

@@ -54,11 +54,11 @@ pub(super) struct IndexRecord {
     pub name: u64,
     /// CRC32C of each chunk. A record without any says that the file is no longer complete.
     pub checksums: Vec<u32>,
-    /// It follows the other fields, where earlier releases do not look. They find no file `name`, and drop the record.
+    /// It follows the other fields, and a record may end before it.
     #[serde(skip)]
     pub place: Option<SegmentPlace>,
     /// Parts of a file without `checksums`, in addition to those of the records since its last one without parts. They follow
-    /// a place that means nothing, because earlier releases expect one.
+    /// a place that means nothing.
     #[serde(skip)]
     pub chunks: Vec<ChunkRecord>,
 }
@@ -578,7 +578,6 @@ mod tests {
         let encoded = encode(&member).expect("encoded");
         assert_eq!(encoded[8..], [4, 1, 5, 4, 1, 7, 9, 0x80, 0x20]);
         assert_eq!(parse_record(&encoded).expect("parsed").0, member);
-        assert_eq!(postcard::from_bytes(&encoded[8..]), Ok(record(4, 5)), "as earlier releases read it");
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub(crate) fn instance_dirs(root: &Path) -> Vec<PathBuf> {
     numbers.into_iter().map(|number| instance_dir(root, number)).filter(|dir| dir.join("index").exists()).collect()
 }
 
-/// The directory of the machine cache. Earlier releases would refuse a new name in the root.
+/// The directory of the machine cache.
 pub(super) fn machine_dir(root: &Path) -> PathBuf {
     root.join("mounts").join("shared")
 }

@@ -160,10 +160,6 @@ mod tests {
         bytes.extend(body);
         let expected = vec![(b"data".to_vec(), UserCredentials::ROOT), (Vec::new(), UserCredentials::ROOT)];
         assert_eq!(decode(&bytes, ClusterId(5)).expect("is understood"), expected);
-        // An earlier release reads the paths and ignores what follows.
-        let (paths, _): (Vec<Vec<u8>>, _) =
-            postcard::take_from_bytes(&encode(&pins(), ClusterId(5)).expect("encodes")[HEADER_BYTES..]).expect("paths");
-        assert_eq!(paths, pins().into_iter().map(|(path, _)| path).collect::<Vec<_>>());
     }
 
     #[test]

@@ -11,8 +11,8 @@ use std::str::FromStr;
 
 /// What a new machine needs to join a cluster, as one line of text: `ID-SECRET-AUTHORITY@HOST:PORT,...`.
 ///
-/// The case of the letters in `SECRET` and `AUTHORITY` is a checksum of the whole token. Earlier releases ignore the case,
-/// and write lower case. So a token without capitals there has no checksum.
+/// The case of the letters in `SECRET` and `AUTHORITY` is a checksum of the whole token. A token without capitals there
+/// has no checksum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     /// Its number, by which it can be revoked.

@@ -67,7 +67,7 @@ impl ScopeDirectory {
         format!("{}-{}{DNS_SUFFIX}", if self.is_writable { "write" } else { "read" }, self.ino.0)
     }
 
-    /// The directories that a certificate names, without their paths. Those of release 0.3 name none.
+    /// The directories that a certificate names, without their paths. A certificate may name none.
     pub(crate) fn in_certificate(certificate: &CertificateDer<'_>) -> Vec<Self> {
         let parse = |name: &str| {
             let (right, number) = name.strip_suffix(DNS_SUFFIX)?.split_once('-')?;

@@ -12,7 +12,7 @@ use std::str::FromStr;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-/// Follows the token in the name of a client whose token has a scope. Earlier releases refuse such a name.
+/// Follows the token in the name of a client whose token has a scope.
 const SCOPED: &str = "scoped";
 
 /// The token with which a certificate was obtained. Revoking the token revokes its certificates.

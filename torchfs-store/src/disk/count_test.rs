@@ -137,7 +137,7 @@ async fn a_node_does_not_look_full_after_deletions_and_a_crash() {
 #[tokio::test]
 async fn a_start_counts_first_if_the_saved_usage_cannot_be_right() {
     let changes: [fn(&Path); 3] = [
-        |root| fs::remove_file(SavedUsage::path(root)).expect("an earlier release removes it"),
+        |root| fs::remove_file(SavedUsage::path(root)).expect("removes"),
         |root| fs::write(SavedUsage::path(root), "torchfs-usage 1\nshards 9999\n").expect("writes"),
         |root| fs::remove_dir_all(root.join("data")).and_then(|()| fs::create_dir(root.join("data"))).expect("empties"),
     ];

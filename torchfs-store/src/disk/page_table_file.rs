@@ -1,7 +1,7 @@
 //! The files of page tables, in `pages/`. Blocking.
 //!
 //! A table is derived from its shard, so it is not synced, and its loss is no damage of the shard. Without a valid table,
-//! reads take whole blocks until the scrub writes it again. Releases before 0.4 ignore these files.
+//! reads take whole blocks until the scrub writes it again.
 
 use super::page_table::{PageEntries, RECORD_BYTES};
 use super::pread::{self, DiskAccess};

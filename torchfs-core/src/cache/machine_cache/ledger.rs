@@ -54,7 +54,7 @@ pub(super) struct Ledger {
     /// The region that gets the next page.
     filling: Option<u8>,
     regions: Vec<RegionUse>,
-    /// It follows the other fields, where release 0.6 does not look.
+    /// It follows the other fields, and a ledger may end before it.
     #[serde(skip)]
     extension: LedgerExtension,
 }
