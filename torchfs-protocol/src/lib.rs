@@ -32,6 +32,8 @@ pub mod direct_io;
 pub mod disk_monitor;
 pub mod error;
 #[cfg(feature = "network")]
+pub mod external_sort;
+#[cfg(feature = "network")]
 pub mod gather;
 #[cfg(feature = "network")]
 #[doc(hidden)]
@@ -57,6 +59,8 @@ pub mod metrics;
 pub mod observe;
 #[cfg(feature = "network")]
 pub mod patience;
+#[cfg(feature = "network")]
+mod payload;
 pub mod placement;
 #[cfg(feature = "runtime")]
 pub mod private_dir;
@@ -75,6 +79,8 @@ pub mod shard;
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub mod share;
+#[cfg(feature = "network")]
+pub mod spool;
 pub mod text;
 #[doc(hidden)]
 pub mod text_file;

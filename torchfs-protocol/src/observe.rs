@@ -18,7 +18,7 @@ use crate::metrics::{
     CLIENT_READ_BYTES, CLIENT_REQUEST_FAILURES, CLIENT_REQUEST_SECONDS, CLIENT_WRITTEN_BYTES, Counter, Histogram,
     LabeledMetric, SERVER_READ_BYTES, SERVER_REQUEST_FAILURES, SERVER_REQUEST_SECONDS, SERVER_WRITTEN_BYTES,
 };
-use crate::rpc::Payload;
+use crate::payload::Payload;
 use crate::security::TokenId;
 use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;

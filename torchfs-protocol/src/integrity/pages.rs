@@ -6,7 +6,7 @@ mod page_hashes;
 
 use super::{HASH_BYTES, ShardHash};
 use crate::error::{Error, ErrorKind, Result};
-use crate::rpc::Payload;
+use crate::payload::Payload;
 use crate::settings::BLOCK_BYTES;
 use blake3::hazmat::{ChainingValue, Mode, merge_subtrees_non_root};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 //! A frame is a 12-byte header (magic, message bytes, payload bytes; little endian), the message in postcard, and the
 //! concatenated payloads. Lengths are checked before memory is allocated for them.
 
-use super::payload;
 use crate::error::{Error, ErrorKind, Result};
+use crate::payload;
 use crate::settings::FRAME_BYTES_MAX;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;

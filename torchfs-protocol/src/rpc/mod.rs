@@ -37,7 +37,6 @@ mod overload_test;
 mod parallel_connections;
 #[cfg(test)]
 mod parallel_connections_test;
-pub(crate) mod payload;
 mod peer_report;
 mod peers;
 mod plain_peers;
@@ -69,6 +68,7 @@ mod transport;
 
 #[doc(hidden)]
 pub use crate::buffer_pool::limit_receive_buffers;
+pub use crate::payload::Payload;
 pub use authorization::Peer;
 pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
@@ -80,7 +80,6 @@ pub use group_link::{cache_groups, connect_group};
 pub use joining::{are_outdated, authority_at, join, renew};
 pub use meta::{MetaClient, MetaService};
 pub use network::{Dialer, Listener, Socket, set_dialer};
-pub use payload::Payload;
 #[doc(hidden)]
 pub use peer_report::peer_report_of;
 pub use peers::{CLIENTS_LISTED_MAX, ConnectedClient, Introduction, PeerInfo, PeerKind, PeerList, VERSION};

@@ -8,7 +8,7 @@ use super::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 use crate::checksum::block_checksums;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ShardId;
-use crate::rpc::Payload;
+use crate::payload::Payload;
 use async_trait::async_trait;
 use futures::future::join_all;
 use parking_lot::Mutex;

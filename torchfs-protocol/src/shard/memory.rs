@@ -10,7 +10,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::block_hashes;
 use crate::layout::widen_to_blocks;
-use crate::rpc::Payload;
+use crate::payload::Payload;
 use crate::settings::{BLOCK_BYTES, GET_MANY_MAX, SHARD_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;

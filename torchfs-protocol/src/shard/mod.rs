@@ -26,7 +26,7 @@ pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
 use crate::integrity::pages::PageDigests;
-use crate::rpc::payload::Payload;
+use crate::payload::Payload;
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -112,7 +112,7 @@ impl Drop for ScopeGuard {
 }
 
 /// Runs `encode`. Returns its result and the payloads that it encountered, in order.
-pub(super) fn collecting<T>(encode: impl FnOnce() -> T) -> (T, Vec<Bytes>) {
+pub(crate) fn collecting<T>(encode: impl FnOnce() -> T) -> (T, Vec<Bytes>) {
     SCOPE.replace(FrameScope::Outgoing(Vec::new()));
     let _leave = ScopeGuard;
     let result = encode();
@@ -121,7 +121,7 @@ pub(super) fn collecting<T>(encode: impl FnOnce() -> T) -> (T, Vec<Bytes>) {
 }
 
 /// Runs `decode`, whose payloads are consecutive slices of `area`. Returns its result and the rest of `area`.
-pub(super) fn handing_out<T>(area: Bytes, decode: impl FnOnce() -> T) -> (T, Bytes) {
+pub(crate) fn handing_out<T>(area: Bytes, decode: impl FnOnce() -> T) -> (T, Bytes) {
     SCOPE.replace(FrameScope::Incoming(ReceivedPayloads { rest: area, next: 0 }));
     let _leave = ScopeGuard;
     let result = decode();
