@@ -1,12 +1,15 @@
 //! [`ClientBuilder`]: the settings of a client, and the assembly of its parts.
 
+use super::batch::ReadSources;
+use super::batch::shared_pieces::SharedPieces;
 use super::connection::{ClusterConnection, Takeover, introduction};
 use super::files::reporter::{OpenFileReporter, repeat};
 use super::lazy::filler::Filler;
 use super::orders::Orders;
-use super::orders::catalog::Catalogs;
 use super::orders::pins::PinManager;
+use super::records::RecordOrders;
 use super::recovery::store::RecoveryStore;
+use super::tables::catalog::Catalogs;
 use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner, MarkMirror};
@@ -39,7 +42,7 @@ use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use futures::future::BoxFuture;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
 
 /// Default umask: only the owner may write.
@@ -484,17 +487,23 @@ impl ClientBuilder {
             let interval = self.report_interval.unwrap_or(OPEN_FILES_INTERVAL);
             let read_buffers = cache.as_ref().map_or_else(without_cache, Cache::read_buffers);
             let umask = self.umask.unwrap_or(UMASK_DEFAULT) & 0o777;
-            let caches_metadata = !self.is_without_metadata_cache;
             let pins = cache.clone().map(|cache| PinManager::start(cache, pins, namespace.clone(), catalogs.clone()));
-            let inner = Arc::new_cyclic(|client| Inner {
+            let records =
+                RecordOrders::new(content.clone(), cache.clone(), read_buffers.clone(), memory.sample_bytes());
+            let inner = Arc::new_cyclic(|client: &Weak<Inner>| Inner {
                 orders: Orders::start(
-                    &content,
-                    cache.as_ref(),
-                    read_buffers.clone(),
-                    memory,
-                    catalogs,
+                    Arc::new(ReadSources {
+                        content: content.clone(),
+                        stripes: stripes.clone(),
+                        cache: cache.clone(),
+                        catalogs,
+                        records: Arc::new(records),
+                        pieces: SharedPieces::new(read_buffers.clone()),
+                        patience: self.patience.clone(),
+                        caches_metadata: !self.is_without_metadata_cache,
+                        client: client.clone(),
+                    }),
                     pins,
-                    caches_metadata,
                 ),
                 writing: Writing::new(stripes.clone(), staging, memory),
                 namespace,
@@ -503,7 +512,6 @@ impl ClientBuilder {
                 stripes,
                 creator: FileCreator { owner: self.owner.unwrap_or_else(process), umask },
                 memory,
-                pieces: super::batch::shared_pieces::SharedPieces::new(read_buffers.clone()),
                 read_buffers,
                 open: SerialMutex::default(),
                 credits: super::WriteCredits::default(),

@@ -4,41 +4,61 @@
 //! own writes. It moves to a newer version when the client learns of one. [`File::commit`] makes writes durable in the
 //! cluster and visible to clients that open the file afterwards.
 //!
-//! Each module adds the methods of its subject to `Client`:
+//! These parts do not know the `Client`. Each uses only those before it:
 //!
 //! | module | subject |
 //! |---|---|
-//! | `builder`, `connection` | settings; the tasks and credentials of a client over the network |
-//! | `paths` | names, trees, earlier versions, snapshots and whole files by path |
-//! | `files` | open files: reads, writes, commits, locks |
-//! | `writing` | the way of new bytes into stripes: staging, small writes, uploads |
-//! | `write_back` | the queue of changes that are accepted and not committed |
-//! | `append_hold` | makes snapshots wait for the appends of an agent |
-//! | `discarded` | reports the writes of dropped writers |
-//! | `recovery` | writes and queues that could not be committed |
-//! | `orders` | announced epochs and records, warming, pins |
+//! | `writing` | the way of new bytes into stripes: staging, small writes |
+//! | `recovery` | the store of writes and queues that could not be committed |
+//! | `tables` | listed files with their versions and locations |
+//! | `records` | the prefetcher of orders whose entries wait in memory |
 //! | `batch` | reads of many files or ranges at once |
-//! | `separation` | keeps the bytes of other files out of the stripes that a scope gets |
+//! | `frozen` | datasets in snapshots, and their indexes |
+//! | `orders` | announced epochs and records, warming, pins |
+//!
+//! Each of the other modules adds the methods of its subject to `Client`:
+//!
+//! | module | subject |
+//! |---|---|
+//! | `bulk` | the steps that all writers of whole files share |
+//! | `files` | open files: reads, writes, commits, locks |
+//! | `write_back` | the queue of changes that are accepted and not committed |
+//! | `reading` | the entry points of batches, orders and datasets |
+//! | `paths` | names, trees, earlier versions, snapshots and whole files by path |
 //! | `lazy` | filling of lazily imported files |
+//! | `publishing` | staged directories, and the options of published files |
+//! | `separation` | keeps the bytes of other files out of the stripes that a scope gets |
+//! | `upload` | new files that have no name before their commit |
+//! | `builder`, `connection` | settings; the tasks and credentials of a client over the network |
+//! | `append_hold` | makes snapshots wait for the appends of an agent |
+//! | `discarded`, `recover` | reports the writes of dropped writers; stores saved writes |
 //! | `vfs`, `takeover`, `stats` | hooks for mounts, also after a restart; statistics |
 
 mod append_hold;
 mod batch;
 mod builder;
+#[doc(hidden)]
+pub mod bulk;
 mod completed_saves;
 mod connection;
 mod discarded;
 mod files;
+mod frozen;
 #[cfg(any(test, feature = "test-util"))]
 mod in_memory;
 mod lazy;
 mod orders;
 mod paths;
 mod publishing;
+mod reading;
+mod records;
+mod recover;
 mod recovery;
 mod separation;
 mod stats;
+mod tables;
 mod takeover;
+mod upload;
 mod vfs;
 mod write_back;
 mod writing;
@@ -46,8 +66,9 @@ mod writing;
 pub use crate::namespace::{LockRelease, LockTable};
 #[doc(hidden)]
 pub use append_hold::AppendHold;
-pub use batch::{BatchEntry, BatchPart, BatchReader, FileSnapshot, RangeStreamOptions};
+pub use batch::{BatchPart, BatchReader};
 pub use builder::ClientBuilder;
+pub use bulk::retention::StripeRetention;
 #[doc(hidden)]
 pub use connection::Takeover;
 pub use files::async_io::{FileReader, FileWriter};
@@ -56,21 +77,15 @@ pub use files::periodic::PeriodicCommits;
 pub use files::{File, OpenMode};
 #[doc(hidden)]
 pub use files::{copy::CopyRecord, witness::CommitWitness};
+#[doc(hidden)]
+pub use frozen::{DatasetView, FrozenDirectory, ViewRow};
 pub use lazy::FillReport;
-#[doc(hidden)]
-pub use orders::entries::OrderPlace;
-pub use orders::entries::{AnnouncedOrder, PathList};
 pub use orders::epochs::EpochOrder;
-#[doc(hidden)]
-pub use orders::file_listing::DatasetListing;
 pub(crate) use orders::finished::OrderOwner;
-#[doc(hidden)]
-pub use orders::frozen::{DatasetView, FrozenDirectory, ViewRow};
 #[doc(hidden)]
 pub use orders::indices::IndexOrder;
 pub(crate) use orders::indices::ListedEntry;
 pub use orders::pins::Pin;
-pub use orders::records::{RecordOrder, RecordRange};
 pub use orders::warm::{WarmOrder, Warming};
 #[doc(hidden)]
 pub use paths::removal::{Disposal, TreeRemoval};
@@ -88,22 +103,25 @@ pub use paths::{snapshot_digest::digest_record, snapshot_lineage::SnapshotLineag
 pub use publishing::directory::StagedDirectory;
 pub(crate) use publishing::directory::split_staged;
 pub use publishing::options::{LinkHandling, PublishCondition, PublishOptions, ReceiptState};
-pub use recovery::Recovered;
+pub use reading::{BatchEntry, FileSnapshot, RangeStreamOptions};
+#[doc(hidden)]
+pub use records::entries::OrderPlace;
+pub use records::entries::{AnnouncedOrder, PathList};
+pub use records::{RecordOrder, RecordRange};
+pub use recover::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 #[doc(hidden)]
 pub use recovery::queue_mark::MarkMirror;
 #[doc(hidden)]
 pub use separation::SharedCopy;
 #[doc(hidden)]
+pub use tables::file_listing::DatasetListing;
+#[doc(hidden)]
 pub use takeover::{report_loss_offline, unsaved_since};
-pub use vfs::Vfs;
+pub use upload::{ExistingFile, Upload, UploadOptions, UploadWriter};
 pub use write_back::WriteBackStats;
 #[doc(hidden)]
 pub use write_back::{Job, QueueMarkGuard};
-#[doc(hidden)]
-pub use writing::bulk;
-pub use writing::retention::StripeRetention;
-pub use writing::upload::{ExistingFile, Upload, UploadOptions, UploadWriter};
 
 use crate::cache::{Cache, ReadBuffers};
 use crate::cache_group::CacheGroup;
@@ -133,10 +151,6 @@ use tokio_util::sync::DropGuard;
 use torchfs_protocol::home_runtime::HomeRuntime;
 use write_back::ChangeQueue;
 use writing::Writing;
-
-/// The extended attribute of a directory that an S3 put has made on its way. Release 0.4 exports it here.
-#[doc(hidden)]
-pub const IMPLICIT_DIRECTORY_ATTRIBUTE: &str = "user.s3.implicit";
 
 /// How long [`Client::shutdown`] waits for each step that only saves later work.
 const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
@@ -183,6 +197,13 @@ pub struct Client {
     upload_stripes: Option<StripeIo>,
 }
 
+/// Operations by inode that concern open files or the cache, for mounts. Programs use the paths of [`Client`], which
+/// call them.
+#[derive(Clone, Copy, Debug)]
+pub struct Vfs<'a> {
+    client: &'a Client,
+}
+
 /// Owner and permissions of the files that a client creates.
 #[derive(Clone, Copy, Debug)]
 struct FileCreator {
@@ -207,7 +228,6 @@ struct Inner {
     group: Option<CacheGroup>,
     memory: MemoryBudget,
     read_buffers: Arc<ReadBuffers>,
-    pieces: Arc<batch::shared_pieces::SharedPieces>,
     orders: Orders,
     /// Stores what was fetched from origins.
     filler: Filler,
@@ -350,7 +370,7 @@ impl Client {
 
     /// See [`ClientBuilder::without_metadata_cache`].
     pub(crate) fn may_cache_metadata(&self) -> bool {
-        self.inner.orders.caches_metadata
+        self.inner.orders.sources.caches_metadata
     }
 
     fn of(inner: Arc<Inner>) -> Client {

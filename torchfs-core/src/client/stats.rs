@@ -78,9 +78,7 @@ impl Client {
     /// What this client has received from storage nodes, and what its readers have got.
     #[must_use]
     pub fn traffic(&self) -> TrafficStats {
-        let mut traffic = self.inner.stripes.traffic();
-        traffic.received_bytes += self.content().origins().bucket_bytes();
-        traffic
+        self.content().traffic()
     }
 
     /// What this client has fetched from the origins of lazy imports, and stored of it.
@@ -104,16 +102,13 @@ impl Client {
     }
 
     /// The content that can still be written with the full redundancy of an erasure code. Deleted data gives way beyond
-    /// that. `None` while fewer storage nodes run than the code has shards, or if metadata runs an earlier release.
+    /// that. `None` while fewer storage nodes run than the code has shards.
     /// With machines of unequal size, it is an estimate.
     ///
     /// # Errors
     /// `Unavailable`.
     pub async fn writable_bytes(&self, profile: crate::layout::Profile) -> Result<Option<u64>> {
-        match self.meta().writable_bytes(profile).await {
-            Err(error) if error.kind() == crate::ErrorKind::Unsupported => Ok(None),
-            bytes => bytes,
-        }
+        self.meta().writable_bytes(profile).await
     }
 
     /// A summary of the cluster.

@@ -1,8 +1,8 @@
 //! [`Vfs`]: what a mount needs from a client besides its namespace and its files.
 
-use super::orders::records::PrefetchedRecord;
+use super::records::PrefetchedRecord;
 use super::recovery::store::RecoveryStore;
-use super::{Client, File, OpenMode};
+use super::{Client, File, OpenMode, Vfs};
 use crate::blocking::blocking;
 use crate::cache::AnsweredRequest;
 use crate::content::FileContent;
@@ -20,13 +20,6 @@ use std::time::Duration;
 
 /// Time limit for asking metadata whether a file still has a name. After a timeout its saved writes are kept.
 const NAME_DEADLINE: Duration = Duration::from_secs(1);
-
-/// Operations by inode that concern open files or the cache, for mounts. Programs use the paths of [`Client`], which
-/// call them.
-#[derive(Clone, Copy, Debug)]
-pub struct Vfs<'a> {
-    pub(super) client: &'a Client,
-}
 
 impl Vfs<'_> {
     /// The lazy files that have failed their checksum, as they are found. The caller must drop what it caches of them.

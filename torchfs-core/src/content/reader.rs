@@ -13,6 +13,7 @@ use crate::ids::{FileKey, InodeId};
 use crate::meta::{Attr, Content};
 use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
+use crate::traffic::TrafficStats;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, join_all, ready};
@@ -76,6 +77,13 @@ impl RangeReader {
 
     pub(crate) fn with_intent(&self, intent: ReadIntent) -> RangeReader {
         RangeReader { intent, ..self.clone() }
+    }
+
+    /// What its client has received from storage nodes and buckets, and what its readers have got.
+    pub(crate) fn traffic(&self) -> TrafficStats {
+        let mut traffic = self.stripes.traffic();
+        traffic.received_bytes += self.origins.bucket_bytes();
+        traffic
     }
 
     /// The bytes that all readers of its client have got.

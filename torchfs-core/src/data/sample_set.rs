@@ -64,7 +64,7 @@ impl SampleSet {
             table: Arc::new(table),
             subset: None,
             summary,
-            orders: OrderOwner::new(client).into(),
+            orders: client.order_owner().into(),
         }
     }
 
@@ -121,7 +121,7 @@ impl SampleSet {
     pub fn subset(&self, indices: impl IntoIterator<Item = usize>) -> Result<SampleSet> {
         let checked = indices.into_iter().map(|index| Ok((index, self.number_of(index)? as u32)));
         let (indices, numbers): (Vec<_>, Vec<_>) = checked.collect::<Result<_>>()?;
-        let orders = OrderOwner::new(&self.client).into();
+        let orders = self.client.order_owner().into();
         Ok(SampleSet { subset: Some(numbers.into()), summary: self.summary.subset(&indices), orders, ..self.clone() })
     }
 

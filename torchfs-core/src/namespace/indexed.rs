@@ -6,10 +6,11 @@ use crate::ids::InodeId;
 use crate::meta::{Attr, Content, MetaSession, Name};
 use crate::security::TokenId;
 use parking_lot::RwLock;
+use std::fmt::Debug;
 use std::sync::Weak;
 
 /// Some files and directories of a snapshot. Metadata answers for all others.
-pub(crate) trait IndexedNames: Send + Sync {
+pub(crate) trait IndexedNames: Debug + Send + Sync {
     /// The directory above them, and the token that has read them.
     fn root(&self) -> (InodeId, Option<TokenId>);
 

@@ -2,13 +2,13 @@
 //!
 //! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
 
+use super::{ReadSources, SourcesGuard};
 use crate::buffer_pool;
 use crate::cache::{AdmissionPriority, CachedFile, WantedRange};
-use crate::client::Client;
-use crate::client::batch::file::{SharedFetches, SharingFile, fetch_ranges, shared_fetches};
-use crate::client::batch::found::FoundFile;
 use crate::client::batch::shared_pieces::PieceClaim;
-use crate::client::orders::records::{PrefetchedRecord, ReadTurn};
+use crate::client::records::{PrefetchedRecord, ReadTurn};
+use crate::client::tables::file::{SharedFetches, SharingFile, fetch_ranges, shared_fetches};
+use crate::client::tables::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::integrity::FileHash;
@@ -42,7 +42,7 @@ const WINDOW_BYTES_MIN: u64 = 64 << 10;
 /// The entries of a batch, resolved and ready to be read.
 #[derive(Debug)]
 pub struct BatchReader {
-    client: Client,
+    sources: SourcesGuard,
     lengths: Vec<Result<u64>>,
     /// The entries that no group has yet, with their indices. The first may be begun.
     waiting: VecDeque<(usize, LocatedEntry)>,
@@ -64,7 +64,7 @@ pub struct BatchPart {
 
 /// A range of one version of a file.
 #[derive(Clone, Debug)]
-pub(super) struct LocatedEntry {
+pub(in crate::client) struct LocatedEntry {
     pub file: FoundFile,
     pub range: Range<u64>,
     /// That of a record in an index. A part of it has none.
@@ -73,7 +73,7 @@ pub(super) struct LocatedEntry {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum EntrySource {
+pub(in crate::client) enum EntrySource {
     /// A file that counts as opened when its turn comes.
     WholeFile,
     /// A file that has counted for an order, which has backed off. The cache keeps it as without an order.
@@ -102,23 +102,23 @@ struct PartsToRead {
 }
 
 impl BatchReader {
-    pub(super) fn new(client: Client, mut entries: Vec<Result<LocatedEntry>>) -> Self {
-        if let Err(error) = client.home().check_process() {
+    pub(in crate::client) fn new(sources: &Arc<ReadSources>, mut entries: Vec<Result<LocatedEntry>>) -> Self {
+        if let Err(error) = sources.namespace().home().check_process() {
             entries.fill(Err(error));
         }
         let lengths = entries.iter().map(|entry| entry.as_ref().map(LocatedEntry::len).map_err(Error::clone)).collect();
         let waiting = entries.into_iter().enumerate().filter_map(|(index, entry)| Some((index, entry.ok()?))).collect();
-        let window_bytes = client.content().stripe_window_bytes();
-        BatchReader { client, lengths, waiting, groups: VecDeque::new(), window_bytes }
+        let window_bytes = sources.content.stripe_window_bytes();
+        BatchReader { sources: sources.guard(), lengths, waiting, groups: VecDeque::new(), window_bytes }
     }
 
     /// Takes bytes from announced ranges for the entries that `may_overlap` one. A library reads a range in several calls.
-    pub(super) fn with_overlapping(
+    pub(in crate::client) fn with_overlapping(
         mut self,
         may_overlap: impl Fn(usize) -> bool,
         unnamed: impl Fn(&FoundFile),
     ) -> Self {
-        let records = &self.client.inner.orders.records;
+        let records = &self.sources.records;
         for (index, entry) in std::mem::take(&mut self.waiting) {
             if !may_overlap(index) || entry.is_record() || entry.range.is_empty() {
                 self.waiting.push_back((index, entry));
@@ -141,13 +141,13 @@ impl BatchReader {
 
     /// Cuts large ranges where the shards of a sequentially written file end, so that no piece is joined from two answers.
     /// Other batches can share the pieces.
-    pub(super) fn sharing_pieces(mut self) -> Self {
+    pub(in crate::client) fn sharing_pieces(mut self) -> Self {
         for (index, mut rest) in std::mem::take(&mut self.waiting) {
             let is_shared = matches!(rest.source, EntrySource::Range) && rest.len() > SHARING_BYTES_MAX;
             while is_shared && !rest.range.is_empty() && self.waiting.len() < CLAIMS_MAX {
                 let range =
                     rest.range.start..(rest.range.start + 1).next_multiple_of(GROUP_BYTES_MAX).min(rest.range.end);
-                let Some(claim) = self.client.inner.pieces.claim((rest.file.file().key, range.clone())) else { break };
+                let Some(claim) = self.sources.pieces.claim((rest.file.file().key, range.clone())) else { break };
                 rest.range.start = range.end;
                 rest.hash = None;
                 let source = EntrySource::Piece(Arc::new(claim));
@@ -182,7 +182,7 @@ impl BatchReader {
     ///
     /// It is safe to cancel: the next call returns the same parts.
     pub async fn next_parts(&mut self) -> Option<Vec<BatchPart>> {
-        let home = self.client.home().clone();
+        let home = self.sources.namespace().home().clone();
         home.within(pin!(self.next_group())).await
     }
 
@@ -202,7 +202,7 @@ impl BatchReader {
             None => Vec::new().into_iter(),
         };
         let group = self.groups.pop_front()?;
-        if let Some(cache) = self.client.inner.cache.as_ref().filter(|_| group.is_uncached) {
+        if let Some(cache) = self.sources.cache.as_ref().filter(|_| group.is_uncached) {
             cache.ranges_awaited(began.elapsed());
         }
         let lost = || Err(Error::new(ErrorKind::Cancelled, "the read was cancelled"));
@@ -218,7 +218,7 @@ impl BatchReader {
                 left -= len;
             }
         }
-        self.client.stripes().note_used(parts.iter().filter(|part| part.bytes.is_ok()).map(|part| part.len).sum());
+        self.sources.stripes.note_used(parts.iter().filter(|part| part.bytes.is_ok()).map(|part| part.len).sum());
         Some(parts)
     }
 
@@ -255,7 +255,7 @@ impl BatchReader {
             if entry.len() > bytes_max && matches!(entry.source, EntrySource::Piece(_)) {
                 entry.source = EntrySource::Range;
             }
-            entry.choose_source(&self.client);
+            entry.choose_source(&self.sources);
             // A record is in memory as a whole anyway.
             if entry.len() > bytes_max && !entry.is_record() {
                 entry.hash = None;
@@ -266,7 +266,7 @@ impl BatchReader {
                 self.waiting.push_front((index, rest));
             }
             let len = entry.len();
-            let ready = match self.client.content().origins().damaged().check(entry.file.file().key) {
+            let ready = match self.sources.content.origins().damaged().check(entry.file.file().key) {
                 Ok(()) => entry.ready_bytes().map(Ok),
                 Err(mismatch) => Some(Err(mismatch.context(entry.file.shown()))),
             };
@@ -275,7 +275,7 @@ impl BatchReader {
             bytes += len;
         }
         let is_uncached = missing.iter().any(|entry| !matches!(entry.source, EntrySource::Cache(_)));
-        let start = || AbortOnDropHandle::new(tokio::spawn(read_entries(self.client.clone(), missing)));
+        let start = || AbortOnDropHandle::new(tokio::spawn(read_entries(self.sources.clone(), missing)));
         let task = parts.iter().any(|(_, _, ready)| ready.is_none()).then(start);
         PartsToRead { parts, task, bytes, is_uncached }
     }
@@ -297,15 +297,15 @@ impl LocatedEntry {
         matches!(self.source, EntrySource::Record(_))
     }
 
-    fn choose_source(&mut self, client: &Client) {
+    fn choose_source(&mut self, sources: &ReadSources) {
         if self.is_record() {
             return;
         }
-        let cache = client.inner.cache.as_ref();
+        let cache = sources.cache.as_ref();
         let file = self.file.file();
         let cached = match self.source {
             EntrySource::WholeFile => cache.and_then(|cache| {
-                client.inner.orders.catalogs.note_version(file.key);
+                sources.catalogs.note_version(file.key);
                 let cached = cache.opened(file)?;
                 if !cached.is_announced() {
                     cache.note_unnamed(file.key.ino, false, || Some(self.file.shown()));
@@ -338,25 +338,25 @@ impl LocatedEntry {
     /// Reads through the cache, or waits for the record or the piece. `None` leaves the entry to storage.
     async fn read_prefetched(
         &self,
-        client: &Client,
+        sources: &ReadSources,
         shared: Option<&Arc<SharedFetches>>,
     ) -> Option<Result<Vec<Bytes>>> {
         match &self.source {
-            EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(client, cached, shared)).await),
+            EntrySource::Cache(cached) => Some(Box::pin(self.read_cached(sources, cached, shared)).await),
             EntrySource::Record(record) => record.bytes(&self.range).await.map(|bytes| Ok(vec![bytes])),
-            EntrySource::Piece(claim) => Some(Box::pin(claim.read(self.fetch_pieces(client))).await),
+            EntrySource::Piece(claim) => Some(Box::pin(claim.read(self.fetch_pieces(sources))).await),
             _ => None,
         }
     }
 
     /// [`fetch_uncached`] of a large entry, whose pieces are not joined.
-    async fn fetch_pieces(&self, client: &Client) -> Result<Vec<Bytes>> {
-        let cache = client.inner.cache.as_ref();
+    async fn fetch_pieces(&self, sources: &ReadSources) -> Result<Vec<Bytes>> {
+        let cache = sources.cache.as_ref();
         if cache.is_some_and(|cache| cache.may_have(self.file.file())) {
-            return fetch_uncached(client, &[self]).await.into_iter().collect();
+            return fetch_uncached(sources, &[self]).await.into_iter().collect();
         }
-        let located = self.file.opened().locate(client.content(), self.range.clone()).await?;
-        let pieces = client.content().read_pieces(located).await?;
+        let located = self.file.opened().locate(&sources.content, self.range.clone()).await?;
+        let pieces = sources.content.read_pieces(located).await?;
         if let Some(cache) = cache {
             cache.ranges_fetched(self.len());
         }
@@ -372,23 +372,23 @@ impl LocatedEntry {
 
     async fn read_cached(
         &self,
-        client: &Client,
+        sources: &ReadSources,
         cached: &CachedFile,
         shared: Option<&Arc<SharedFetches>>,
     ) -> Result<Vec<Bytes>> {
         let source = match shared.filter(|_| self.shares_fetch()) {
             Some(shared) => Arc::new(SharingFile(self.file.opened(), shared.clone())),
-            None => self.file.opened().source(client.content()).await?,
+            None => self.file.opened().source(&sources.content).await?,
         };
         let pieces = cached.read_pieces(&source, self.range.clone()).await?;
         Ok(if self.len() > SHARING_BYTES_MAX { pieces } else { vec![buffer_pool::join(pieces)] })
     }
 
     /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
-    async fn repeat_failed(&self, client: &Client, read: Result<Vec<Bytes>>) -> Result<Vec<Bytes>> {
-        let patience = &client.inner.patience;
+    async fn repeat_failed(&self, sources: &ReadSources, read: Result<Vec<Bytes>>) -> Result<Vec<Bytes>> {
+        let patience = &sources.patience;
         let may_succeed = |error: &Error| error.kind() == ErrorKind::Stale || patience.repeats_after(error);
-        let attempt = || async { fetch_uncached(client, &[self]).await.into_iter().collect::<Result<Vec<_>>>() };
+        let attempt = || async { fetch_uncached(sources, &[self]).await.into_iter().collect::<Result<Vec<_>>>() };
         match read {
             Err(error) if may_succeed(&error) => Box::pin(patience.repeat(WaitCause::Storage, attempt)).await,
             read => read,
@@ -397,7 +397,7 @@ impl LocatedEntry {
     }
 }
 
-async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<Bytes>> {
+async fn read_entries(sources: SourcesGuard, entries: Vec<LocatedEntry>) -> Vec<Result<Bytes>> {
     // The entries of an announced batch wait for one or two fetches, which needs no future for each.
     if entries.iter().all(LocatedEntry::is_record) {
         let mut records = Vec::with_capacity(entries.len());
@@ -413,16 +413,16 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
     let is_direct = |entry: &&LocatedEntry| matches!(entry.source, EntrySource::Storage);
     let direct: Vec<&LocatedEntry> = entries.iter().filter(is_direct).collect();
     let shared =
-        entries.iter().filter(|entry| entry.shares_fetch()).nth(1).map(|_| shared_fetches(client.content().clone()));
-    let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&client, shared.as_ref())));
-    let (prefetched, direct) = tokio::join!(prefetched, fetch_uncached(&client, &direct));
+        entries.iter().filter(|entry| entry.shares_fetch()).nth(1).map(|_| shared_fetches(sources.content.clone()));
+    let prefetched = join_all(entries.iter().map(|entry| entry.read_prefetched(&sources, shared.as_ref())));
+    let (prefetched, direct) = tokio::join!(prefetched, fetch_uncached(&sources, &direct));
     let mut direct = direct.into_iter().map(|read| read.map(|bytes| vec![bytes]));
     let mut finishing = Vec::with_capacity(entries.len());
     for (entry, read) in entries.iter().zip(prefetched) {
         let read = if is_direct(&entry) { direct.next() } else { read };
         // The prefetch of this record has failed.
         let read = read.unwrap_or_else(|| Err(Error::new(ErrorKind::Stale, "the record was not prefetched")));
-        finishing.push(entry.repeat_failed(&client, read));
+        finishing.push(entry.repeat_failed(&sources, read));
     }
     let mut all = Vec::with_capacity(entries.len());
     for (entry, read) in entries.iter().zip(join_all(finishing).await) {
@@ -439,15 +439,15 @@ async fn read_entries(client: Client, entries: Vec<LocatedEntry>) -> Vec<Result<
 }
 
 /// Reads entries that this process has not cached whole. It may have a part, and another process may have all.
-async fn fetch_uncached(client: &Client, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
+async fn fetch_uncached(sources: &ReadSources, entries: &[&LocatedEntry]) -> Vec<Result<Bytes>> {
     if entries.is_empty() {
         return Vec::new();
     }
-    let cache = client.inner.cache.as_ref();
+    let cache = sources.cache.as_ref();
     let Some(cache) = cache.filter(|cache| entries.iter().any(|entry| cache.may_have(entry.file.file()))) else {
         let ranges: Vec<_> =
             entries.iter().map(|entry| (entry.file.opened(), entry.range.clone(), entry.hash)).collect();
-        let fetched = fetch_ranges(client.content(), &ranges).await;
+        let fetched = fetch_ranges(&sources.content, &ranges).await;
         cache.inspect(|cache| cache.ranges_fetched(fetched.iter().flatten().map(|bytes| bytes.len() as u64).sum()));
         return fetched;
     };
@@ -459,7 +459,7 @@ async fn fetch_uncached(client: &Client, entries: &[&LocatedEntry]) -> Vec<Resul
             (entry.file.opened(), range, hash)
         };
         let ranges: Vec<_> = reads.into_iter().map(fetch).collect();
-        let fetched = async move { stream::iter(fetch_ranges(client.content(), &ranges).await).enumerate() };
+        let fetched = async move { stream::iter(fetch_ranges(&sources.content, &ranges).await).enumerate() };
         fetched.flatten_stream().boxed()
     };
     let wanted = |entry: &&LocatedEntry| WantedRange {

@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 const LISTED_PART: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum BatchContent {
+pub(in crate::client) enum BatchContent {
     WholeFiles,
     /// Their files are large, so a listing would have many extents.
     Ranges,

@@ -46,7 +46,7 @@ struct SharedPiece {
 
 /// The intention of one batch to read a piece.
 #[derive(Debug)]
-pub(super) struct PieceClaim {
+pub(in crate::client) struct PieceClaim {
     piece: Arc<SharedPiece>,
     unread: Mutex<Option<watch::Receiver<()>>>,
 }

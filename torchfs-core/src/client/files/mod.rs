@@ -17,6 +17,7 @@ pub(super) mod options;
 pub(super) mod periodic;
 mod prefetched;
 mod read;
+mod recovery_copy;
 pub(super) mod reporter;
 mod room;
 pub(super) mod shared;

@@ -3,7 +3,7 @@
 use super::File;
 use crate::buffer_pool;
 use crate::cache::{ByteSource, whole_bytes_max};
-use crate::client::orders::records::{PrefetchedRecord, ReadTurn, WeakRecord};
+use crate::client::records::{PrefetchedRecord, ReadTurn, WeakRecord};
 use crate::content::{FileContent, Provenance};
 use crate::error::Result;
 use crate::policy::{DataFile, OrderPosition};

@@ -2,8 +2,8 @@
 //!
 //! Parts for copies are packed and written in the same way, and committed by their copies.
 
-use crate::client::orders::catalog::Catalogs;
-use crate::client::writing::bulk::WrittenContent;
+use crate::client::bulk::WrittenContent;
+use crate::client::tables::catalog::Catalogs;
 use crate::client::writing::small_writes::{SmallContent, SmallWrites, write_group};
 use crate::content::{CopiedPart, FetchedParts, FillMessage, OriginPart, UnstoredPart};
 use crate::error::{Error, ErrorKind, Result};
@@ -147,14 +147,12 @@ impl PartWriter {
         }
     }
 
-    /// The code of a directory may have changed since the import. Below format level 11, a file keeps its own.
+    /// The code of a directory may have changed since the import.
     async fn present_profiles(&self, fills: &[UnstoredPart]) -> Result<Vec<Profile>> {
         let mut present = Vec::with_capacity(fills.len());
         for page in fills.chunks(STRIPE_CONDITIONS_MAX) {
-            match self.namespace.file_profiles(page.iter().map(|fill| fill.part.file.key.ino).collect()).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => break,
-                profiles => present.extend(profiles?),
-            }
+            let files = page.iter().map(|fill| fill.part.file.key.ino).collect();
+            present.extend(self.namespace.file_profiles(files).await?);
         }
         present.resize(fills.len(), None);
         Ok(fills.iter().zip(present).map(|(fill, present)| present.unwrap_or(fill.part.file.profile)).collect())

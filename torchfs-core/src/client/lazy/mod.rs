@@ -1,7 +1,6 @@
 //! Filling on request: stores the bytes of lazily imported files that are only at their origin.
 
 pub(super) mod filler;
-pub(super) mod version_check;
 
 use super::{Client, File, ListedVersion, VersionDepth};
 use crate::AsPath;

@@ -1,8 +1,8 @@
 //! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
 
-use super::catalog::Catalogs;
 use crate::cache::{BatchSource, PendingFetch};
 use crate::cache_group::ReadIntent;
+use crate::client::tables::catalog::Catalogs;
 use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::settings::LEADER_SILENCE_MAX;

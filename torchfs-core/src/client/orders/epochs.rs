@@ -1,21 +1,21 @@
-//! Announces the read order of an epoch: [`EpochOrder`], [`Client::announce`].
+//! Announces the read order of an epoch: [`EpochOrder`], [`Client::announce`](crate::Client::announce).
 //!
 //! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
 
-use super::catalog::{Catalog, Named, Scope};
-use super::entries::{AnnouncedOrder, OrderPlace, PathList, check_epoch, check_rank, directory_of, rank_share};
-use super::file_table::FileTable;
-use super::records::EntryList;
+use super::Orders;
 use crate::blocking::blocking;
 use crate::cache::Cache;
-use crate::client::Client;
+use crate::client::records::EntryList;
+use crate::client::records::entries::{
+    AnnouncedOrder, OrderPlace, PathList, check_epoch, check_rank, directory_of, rank_share,
+};
+use crate::client::tables::catalog::source::Scope;
+use crate::client::tables::catalog::{Catalog, Named};
+use crate::client::tables::file_table::FileTable;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::{plain, shown};
-use crate::policy::{ENTRIES_MAX, EpochProgress, OrderName, Schedule};
-use crate::waits::note_announced;
-use futures::future::BoxFuture;
-use rustc_hash::FxHashSet;
+use crate::policy::{ENTRIES_MAX, OrderName, Schedule};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -65,7 +65,7 @@ impl EpochOrder {
     /// The list contains all regular files below the directory, at any depth, sorted by the bytes of their relative
     /// paths (like `LC_ALL=C sort`, or Python's `sorted` for byte strings). The first file has index 0. Links to files
     /// and other entries are not counted. A file with several names is counted once per name. Snapshots below a live
-    /// directory are left out, unlike in a [walk](Client::walk). [`Client::indexed_files`] returns the list.
+    /// directory are left out, unlike in a [walk](crate::Client::walk).
     #[must_use]
     pub fn indices(epoch: u64, directory: impl Into<Vec<u8>>, indices: Vec<u32>) -> EpochOrder {
         EpochOrder::of(epoch, OrderEntries::Indices { directory: directory.into(), indices })
@@ -88,7 +88,7 @@ impl EpochOrder {
 
     /// Makes this an epoch of one of several readers of the client, such as one data loader of one rank. Each name has
     /// its own epoch numbers and advances at its own pace. Its epochs stay until they are read or
-    /// [forgotten](Client::forget_named).
+    /// [forgotten](crate::Client::forget_named).
     #[must_use]
     pub fn with_name(mut self, name: OrderName) -> EpochOrder {
         self.name = Some(name);
@@ -256,36 +256,15 @@ impl EpochOrder {
     }
 }
 
-impl Client {
-    /// Announces the order in which this client will read files in an epoch. The cache then fetches the next files
-    /// ahead of their reads, and evicts the files that are needed last. An epoch can be announced before the previous
-    /// one ends. It replaces announced epochs with the same or a higher number, and the same
-    /// [name](EpochOrder::with_name) or none.
-    ///
-    /// Entries without a file are skipped and counted in the result. Directories are listed once, and again after
-    /// changes in them. Files that change after the listing are still read in their current version. From its
-    /// first order on, the client [caches metadata](crate::namespace::Namespace::cache_metadata), so that opens need no
-    /// requests. In a snapshot, its index takes the place of a listing. After an order of indices, the first [`Client::open`] of
-    /// each file needs a request there, unlike [`Client::read_file`] and batches.
-    ///
-    /// # Errors
-    /// - `Unsupported` without a cache, or after the end of the runtime on which the client has connected
-    /// - `InvalidInput` for an empty order or an epoch of 2^63 or more
-    /// - `NotFound` if no entry leads to a file
-    /// - `TooLarge` for more than [`ENTRIES_MAX`] entries or files
-    /// - other errors of metadata
-    pub async fn announce(&self, order: EpochOrder) -> Result<AnnouncedOrder> {
-        self.announce_boxed(order).await
-    }
-
+impl Orders {
     /// The table that an order of indices shares with the datasets of its snapshot. It has no permissions, so it serves no named
     /// user.
     async fn table_from_index(&self, order: &EpochOrder) -> Result<Option<Arc<FileTable>>> {
         if let (OrderEntries::Indices { directory, .. }, None) = (&order.entries, &order.reader)
-            && let Some(frozen) = self.open_frozen(directory, None).await?
+            && let Some(frozen) = self.frozen.open(directory, None).await?
             && matches!(frozen.summary(), Some(Ok(_)))
         {
-            return Ok(Some(frozen.listing(self).await?.table));
+            return Ok(Some(frozen.list(&self.frozen).await?.table));
         }
         Ok(None)
     }
@@ -294,7 +273,7 @@ impl Client {
     pub(super) async fn use_index_for(&self, paths: &PathList) -> Result<()> {
         let first = paths.get(0).and_then(directory_of).unwrap_or_default();
         let read = async {
-            if self.open_frozen(&first, None).await?.is_some_and(|directory| directory.has_attributes()) {
+            if self.frozen.open(&first, None).await?.is_some_and(|directory| directory.has_attributes()) {
                 self.list_directories(paths.directories(0..paths.len())).await?;
             }
             Ok(())
@@ -303,100 +282,31 @@ impl Client {
         read.await.or_else(|error: Error| if error.kind().is_transient() { Err(error) } else { Ok(()) })
     }
 
-    pub(super) fn begin_announcement(&self) -> Result<()> {
-        if self.inner.retries.is_finished() {
-            let message = "nothing can be prefetched, because the runtime on which this client has connected has ended; \
-                           keep that runtime as long as the client";
-            return Err(Error::new(ErrorKind::Unsupported, message));
+    /// See [`Client::announce`](crate::Client::announce).
+    pub(in crate::client) async fn announce(&self, cache: Cache, order: EpochOrder) -> Result<AnnouncedOrder> {
+        order.check()?;
+        let namespace = self.sources.namespace();
+        if self.sources.caches_metadata {
+            namespace.cache_metadata().await;
         }
-        note_announced();
-        Ok(())
-    }
-
-    fn announce_boxed(&self, order: EpochOrder) -> BoxFuture<'_, Result<AnnouncedOrder>> {
-        self.home().boxed(async move {
-            let without =
-                || Error::new(ErrorKind::Unsupported, "announcing an order requires a cache: set a cache directory");
-            let cache = self.inner.cache.clone().ok_or_else(without)?;
-            self.begin_announcement()?;
-            order.check()?;
-            let (catalogs, namespace) = (&self.inner.orders.catalogs, self.namespace());
-            if self.inner.orders.caches_metadata {
-                namespace.cache_metadata().await;
-            }
-            let (order, catalog) = if let Some(table) = self.table_from_index(&order).await? {
-                (order, catalogs.of_table(namespace, table).await?)
-            } else {
-                let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
-                let catalog = catalogs.get(self, scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
-                (order, catalog)
+        let (order, catalog) = if let Some(table) = self.table_from_index(&order).await? {
+            (order, self.catalogs.of_table(namespace, table).await?)
+        } else {
+            let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
+            let catalog = self.catalog(scope, &order.reader.clone().unwrap_or(UserCredentials::ROOT)).await?;
+            (order, catalog)
+        };
+        let Some(name) = order.name.clone() else {
+            let announce = move || {
+                let (announced, schedule) = order.resolve(&catalog)?;
+                cache.announce(schedule).map(|()| announced)
             };
-            let Some(name) = order.name.clone() else {
-                let announce = move || {
-                    let (announced, schedule) = order.resolve(&catalog)?;
-                    cache.announce(schedule).map(|()| announced)
-                };
-                return blocking(announce).await;
-            };
-            let EpochOrder { epoch, workers, batch_size, continues, .. } = order;
-            let place = OrderPlace { name, epoch, workers, batch_size, continues };
-            let (entries, catalog) = blocking(move || Ok((order.resolve_entries(&catalog)?, catalog))).await?;
-            self.announce_entries(place, entries, Some(catalog)).await
-        })
-    }
-
-    /// Progress of each epoch that was announced without a name, by number. A finished epoch is removed when the next
-    /// one begins.
-    #[must_use]
-    pub fn announced(&self) -> Vec<EpochProgress> {
-        self.inner.cache.as_ref().map(Cache::progress).unwrap_or_default()
-    }
-
-    /// Progress of each epoch of each [name](EpochOrder::with_name).
-    #[must_use]
-    pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
-        let mut progress = self.named_progress();
-        progress.retain(|(name, _)| !self.inner.orders.finished.has(name));
-        progress
-    }
-
-    fn named_progress(&self) -> Vec<(OrderName, EpochProgress)> {
-        let files = self.inner.cache.as_ref().map(Cache::named_progress).unwrap_or_default();
-        files.into_iter().chain(self.inner.orders.records.progress()).collect()
-    }
-
-    /// Tells the cache that the reader of a name begins an epoch. What it has left of earlier epochs is not prefetched
-    /// any more.
-    pub fn begin_epoch(&self, name: &OrderName, epoch: u64) {
-        let _entered = self.home().enter();
-        self.inner.orders.records.begin_epoch(name, epoch);
-        if let Some(cache) = &self.inner.cache {
-            cache.begin_epoch(name, epoch);
-        }
-    }
-
-    /// Removes all epochs of a name. Cached files stay in the cache.
-    pub fn forget_named(&self, name: &OrderName) {
-        let _entered = self.home().enter();
-        self.inner.orders.records.forget_from(name, 0);
-        if let Some(cache) = &self.inner.cache {
-            cache.forget_named(name);
-        }
-    }
-
-    /// Removes all announced orders. Cached files stay in the cache.
-    pub fn forget_announced(&self) {
-        self.forget_epochs(|_| true);
-        let names: FxHashSet<OrderName> = self.named_progress().into_iter().map(|(name, _)| name).collect();
-        names.iter().for_each(|name| self.forget_named(name));
-    }
-
-    /// Like [`Client::forget_announced`], for epochs without a name whose numbers match.
-    pub fn forget_epochs(&self, is_forgotten: impl Fn(u64) -> bool) {
-        let _entered = self.home().enter();
-        if let Some(cache) = &self.inner.cache {
-            cache.forget_epochs(is_forgotten);
-        }
+            return blocking(announce).await;
+        };
+        let EpochOrder { epoch, workers, batch_size, continues, .. } = order;
+        let place = OrderPlace { name, epoch, workers, batch_size, continues };
+        let (entries, catalog) = blocking(move || Ok((order.resolve_entries(&catalog)?, catalog))).await?;
+        self.announce_entries(place, entries, Some(catalog)).await
     }
 }
 

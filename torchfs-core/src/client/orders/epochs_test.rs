@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cache::Cache;
+use crate::client::Client;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
 use crate::ids::FileKey;
 use crate::meta::{AttrChange, ContentChange, MetaOp};
@@ -33,15 +34,7 @@ impl Cached {
     }
 
     async fn dataset(&self, scope: Scope) -> Arc<Dataset> {
-        self.client
-            .inner
-            .orders
-            .catalogs
-            .get(&self.client, scope, &UserCredentials::ROOT)
-            .await
-            .expect("listed")
-            .dataset()
-            .clone()
+        self.client.inner.orders.catalog(scope, &UserCredentials::ROOT).await.expect("listed").dataset().clone()
     }
 }
 
@@ -150,7 +143,7 @@ async fn indices_count_the_files_in_the_order_of_their_paths() {
     client.meta().forget(linked.ino);
     paths.push("b/linked".to_owned());
     paths.sort_unstable();
-    let catalog = client.inner.orders.catalogs.get(client, tree(), &UserCredentials::ROOT).await.expect("listed");
+    let catalog = client.inner.orders.catalog(tree(), &UserCredentials::ROOT).await.expect("listed");
     assert_eq!((catalog.len(), catalog.dataset().files().len()), (paths.len(), paths.len() - 1));
     for (place, path) in paths.iter().enumerate() {
         let attr = client.stat(format!("/data/{path}")).await.expect("there");

@@ -6,70 +6,53 @@
 //! prefetcher gets the bytes from `cluster_source`.
 //! A dataset in a snapshot is `frozen`, and may have an index in place of a listing.
 
-pub(super) mod catalog;
+mod catalog_listing;
 mod cluster_source;
-pub(super) mod entries;
 pub(super) mod epochs;
-pub(super) mod file_listing;
-pub(super) mod file_table;
 pub(super) mod finished;
-pub(super) mod frozen;
 pub(super) mod indices;
-mod kept;
 pub(super) mod pins;
 mod ranges;
-pub(super) mod records;
-mod routing;
+pub(super) mod routing;
 pub(super) mod warm;
 
-use crate::cache::{Cache, Prefetcher, ReadBuffers};
-use crate::content::RangeReader;
-use crate::memory::MemoryBudget;
-use catalog::Catalogs;
+use super::batch::ReadSources;
+use super::frozen::FrozenDirectories;
+use super::records::RecordOrders;
+use super::tables::catalog::Catalogs;
+use super::tables::file_listing::DatasetListings;
+use crate::cache::Prefetcher;
 use cluster_source::ClusterSource;
-use file_listing::DatasetListings;
 use finished::FinishedOrders;
-use frozen::FrozenDirectories;
 use pins::PinManager;
-use records::RecordOrders;
 use std::sync::Arc;
 
 /// The orders of one client, and the tasks that follow them.
 #[derive(Debug)]
 pub(super) struct Orders {
+    pub sources: Arc<ReadSources>,
     pub catalogs: Arc<Catalogs>,
     pub listings: DatasetListings,
     pub frozen: FrozenDirectories,
-    pub records: RecordOrders,
-    pub finished: FinishedOrders,
+    pub records: Arc<RecordOrders>,
+    pub finished: Arc<FinishedOrders>,
     _prefetcher: Option<Prefetcher>,
     /// Keeps pinned files in the cache.
-    pin_manager: Option<PinManager>,
-    /// Whether an announced order makes the client cache metadata.
-    pub caches_metadata: bool,
+    pub pin_manager: Option<PinManager>,
 }
 
 impl Orders {
-    pub fn start(
-        content: &RangeReader,
-        cache: Option<&Cache>,
-        read_buffers: Arc<ReadBuffers>,
-        memory: MemoryBudget,
-        catalogs: Arc<Catalogs>,
-        pin_manager: Option<PinManager>,
-        caches_metadata: bool,
-    ) -> Self {
-        let source = Arc::new(ClusterSource::new(content.clone(), catalogs.clone()));
-        let further_bytes = memory.sample_bytes();
+    pub fn start(sources: Arc<ReadSources>, pin_manager: Option<PinManager>) -> Self {
+        let cluster = Arc::new(ClusterSource::new(sources.content.clone(), sources.catalogs.clone()));
         Orders {
-            catalogs,
+            catalogs: sources.catalogs.clone(),
             listings: DatasetListings::default(),
-            frozen: FrozenDirectories::default(),
-            records: RecordOrders::new(content.clone(), cache.cloned(), read_buffers, further_bytes),
-            finished: FinishedOrders::default(),
-            _prefetcher: cache.map(|cache| Prefetcher::start(cache.clone(), source)),
+            frozen: FrozenDirectories::new(sources.clone()),
+            records: sources.records.clone(),
+            finished: Arc::default(),
+            _prefetcher: sources.cache.clone().map(|cache| Prefetcher::start(cache, cluster)),
             pin_manager,
-            caches_metadata,
+            sources,
         }
     }
 }

@@ -1,18 +1,16 @@
-//! Pins: paths whose files stay in the cache until they are unpinned. See [`Client::pin`].
+//! Pins: paths whose files stay in the cache until they are unpinned. See [`Client::pin`](crate::Client::pin).
 //!
 //! A pin covers a path: the file at it, or all regular files below the directory, including new ones. Pinned paths are
 //! listed again every few seconds, and missing files are fetched. Pinning never makes an old version of a file
 //! readable.
 
-use super::catalog::Catalogs;
 use super::warm::{FileListing, list};
-use crate::AsPath;
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage, PinnedPath};
-use crate::client::Client;
+use crate::client::tables::catalog::Catalogs;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
-use crate::namespace::{Namespace, plain, shown};
+use crate::namespace::{Namespace, shown};
 use crate::policy::Dataset;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -40,67 +38,6 @@ pub struct Pin {
     /// Number of files and bytes, and how much of them is cached. Without files, nothing exists at the path.
     #[serde(flatten)]
     pub warmth: CacheCoverage,
-}
-
-impl Client {
-    /// Keeps the file at a path, or all regular files below a directory, in the cache until they are unpinned. Missing
-    /// and new files are fetched in the background. Pins are stored in the cache directory and survive a restart.
-    ///
-    /// # Errors
-    /// - `Unsupported` without a cache
-    /// - `NotFound` if the path does not exist
-    /// - `InvalidInput` if it is neither a file nor a directory
-    /// - `NoSpace` if the cache has no space for it beside the existing pins
-    /// - `TooLarge` for more than 1,024 pins
-    /// - other errors of metadata
-    pub async fn pin<F>(&self, path: impl AsPath<F>) -> Result<()> {
-        self.pin_for(&UserCredentials::ROOT, path).await
-    }
-
-    /// Like [`Client::pin`], on behalf of a user. Only files that the user may read are pinned.
-    ///
-    /// # Errors
-    /// See [`Client::pin`]. Also `PermissionDenied` if the user may not read the path.
-    pub async fn pin_for<F>(&self, user: &UserCredentials, path: impl AsPath<F>) -> Result<()> {
-        self.home().run(self.pin_manager()?.pin(plain(path.path_bytes()).into_owned(), user)).await
-    }
-
-    /// Removes a pin. Its files can be evicted again.
-    ///
-    /// # Errors
-    /// `NotFound` if the path is not pinned.
-    pub async fn unpin<F>(&self, path: impl AsPath<F>) -> Result<()> {
-        self.unpin_for(&UserCredentials::ROOT, path).await
-    }
-
-    /// Like [`Client::unpin`], on behalf of a user. Only root can remove pins of other users.
-    ///
-    /// # Errors
-    /// See [`Client::unpin`].
-    pub async fn unpin_for<F>(&self, user: &UserCredentials, path: impl AsPath<F>) -> Result<()> {
-        self.home().run(self.pin_manager()?.unpin(&plain(path.path_bytes()), user)).await
-    }
-
-    /// Lists all pins, with the cached share of each.
-    ///
-    /// # Errors
-    /// `Unsupported` without a cache.
-    pub async fn pins(&self) -> Result<Vec<Pin>> {
-        self.pins_of(&UserCredentials::ROOT).await
-    }
-
-    /// Like [`Client::pins`], but only the pins of this user. Root gets all pins.
-    ///
-    /// # Errors
-    /// See [`Client::pins`].
-    pub async fn pins_of(&self, user: &UserCredentials) -> Result<Vec<Pin>> {
-        self.home().run(self.pin_manager()?.pins(user)).await
-    }
-
-    fn pin_manager(&self) -> Result<&PinManager> {
-        let without = || Error::new(ErrorKind::Unsupported, "pinning requires a cache: set a cache directory");
-        self.inner.orders.pin_manager.as_ref().ok_or_else(without)
-    }
 }
 
 /// Lists and fetches pinned files in the background until it is dropped.
@@ -146,7 +83,7 @@ impl PinManager {
         PinManager { shared, _task: task }
     }
 
-    async fn pin(&self, path: Vec<u8>, owner: &UserCredentials) -> Result<()> {
+    pub async fn pin(&self, path: Vec<u8>, owner: &UserCredentials) -> Result<()> {
         let shared = &self.shared;
         let listed = list(&shared.namespace, &shared.catalogs, &path, owner).await?;
         let mut state = shared.turn.lock().await;
@@ -181,7 +118,7 @@ impl PinManager {
         Ok(())
     }
 
-    async fn unpin(&self, path: &[u8], user: &UserCredentials) -> Result<()> {
+    pub async fn unpin(&self, path: &[u8], user: &UserCredentials) -> Result<()> {
         let is_own = |pin: &PinEntry| user.may_withdraw(pin.owner.uid);
         let mut state = self.shared.turn.lock().await;
         let mut pins = state.pins.clone();
@@ -197,7 +134,7 @@ impl PinManager {
         self.shared.protect_and_fetch(&mut state).await
     }
 
-    async fn pins(&self, user: &UserCredentials) -> Result<Vec<Pin>> {
+    pub async fn pins(&self, user: &UserCredentials) -> Result<Vec<Pin>> {
         let mut pins = self.shared.turn.lock().await.pins.clone();
         pins.retain(|pin| user.may_withdraw(pin.owner.uid));
         let cache = self.shared.cache.clone();

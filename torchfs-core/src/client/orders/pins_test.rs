@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::cache::Cache;
-use crate::client::ClientBuilder;
 use crate::client::test::{ClientRig, open_or_create, pattern};
+use crate::client::{Client, ClientBuilder};
 use crate::shard::fault::Fault;
 use tempfile::TempDir;
 

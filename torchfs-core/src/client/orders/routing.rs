@@ -3,21 +3,22 @@
 //! Ranges, and small files that are read once, wait in memory. Other files go to the timelines of the cache, which know the
 //! next use of each (docs/internals/cache.md).
 
-use super::catalog::Catalog;
-use super::entries::{AnnouncedOrder, OrderPlace, check_epoch};
-use super::records::EntryList;
+use super::Orders;
 use crate::blocking::blocking;
 use crate::cache::Cache;
-use crate::client::Client;
+use crate::client::batch::ReadSources;
+use crate::client::records::entries::{AnnouncedOrder, OrderPlace, check_epoch};
+use crate::client::records::{EntryList, RecordOrders};
+use crate::client::tables::catalog::Catalog;
 use crate::error::{Error, ErrorKind, Result};
-use crate::policy::Schedule;
+use crate::policy::{OrderName, Schedule};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
 /// An order waits in memory if at most this part of its entries are large or repeated files.
 const UNSUITED_PART: u64 = 16;
 
-impl Client {
+impl Orders {
     /// Announces a part of an order. `catalog` is that of its only table, if the caller has it.
     pub(super) fn announce_entries(
         &self,
@@ -32,15 +33,15 @@ impl Client {
                 let first = announced.first_unknown.map(|it| format!(", the first entry is {it}")).unwrap_or_default();
                 return Err(Error::new(ErrorKind::InvalidInput, format!("epoch {} names no file{first}", place.epoch)));
             }
-            let client = self.clone();
-            let cache = self.inner.cache.clone();
+            let sources = self.sources.guard();
+            let cache = self.sources.cache.clone();
             if let Some(cache) = cache.clone().filter(|cache| self.needs_timeline(cache, &place, &entries)) {
                 let (table, numbers) = blocking(move || entries.into_one_table()).await?;
                 let catalog = match catalog {
                     Some(catalog) => catalog,
-                    None => self.inner.orders.catalogs.of_table(self.namespace(), table).await?,
+                    None => self.catalogs.of_table(self.sources.namespace(), table).await?,
                 };
-                blocking(move || client.announce_on_timeline(&cache, &place, &catalog, numbers)).await?;
+                blocking(move || announce_on_timeline(&sources.records, &cache, &place, &catalog, numbers)).await?;
                 return Ok(announced);
             }
 
@@ -49,16 +50,16 @@ impl Client {
                     cache.forget_named(&place.name);
                     place.continues = false;
                 }
-                client.inner.orders.records.announce(place, entries)
+                sources.records.announce(place, entries)
             };
             blocking(announce).await?;
-            self.inner.orders.records.prefetch();
+            self.records.prefetch();
             Ok(announced)
         })
     }
 
     fn needs_timeline(&self, cache: &Cache, place: &OrderPlace, entries: &EntryList) -> bool {
-        let records = &self.inner.orders.records;
+        let records = &self.records;
         let unsuited_max = entries.count() / UNSUITED_PART;
         // A timeline would evict all that lies beyond the short parts in which such a dataset is known.
         let is_known_in_parts = entries.tables().any(|table| table.is_part());
@@ -78,23 +79,31 @@ impl Client {
         let is_unsuited = entries.large_files + repeated > unsuited_max || turn_bytes > records.next_share_bytes() / 2;
         cache.has_own_policy() || (is_unsuited && !is_known_in_parts)
     }
+}
 
-    fn announce_on_timeline(
-        &self,
-        cache: &Cache,
-        place: &OrderPlace,
-        catalog: &Catalog,
-        numbers: Vec<u32>,
-    ) -> Result<()> {
-        let order = numbers.into_iter().filter_map(|number| catalog.index(number)).collect();
-        let schedule = Schedule::new(place.epoch, catalog.dataset().clone(), order)?;
-        let mut schedule = schedule.with_workers(place.workers.max(1), place.batch_size.max(1));
-        schedule.continues = place.continues;
+fn announce_on_timeline(
+    records: &RecordOrders,
+    cache: &Cache,
+    place: &OrderPlace,
+    catalog: &Catalog,
+    numbers: Vec<u32>,
+) -> Result<()> {
+    let order = numbers.into_iter().filter_map(|number| catalog.index(number)).collect();
+    let schedule = Schedule::new(place.epoch, catalog.dataset().clone(), order)?;
+    let mut schedule = schedule.with_workers(place.workers.max(1), place.batch_size.max(1));
+    schedule.continues = place.continues;
 
-        let records = &self.inner.orders.records;
-        catalog.adopt_dataset_id(records.dataset_id(&place.name, place.epoch, false, catalog.dataset().id()));
-        cache.announce_named(&place.name, schedule)?;
-        records.forget_from(&place.name, place.epoch);
-        Ok(())
+    catalog.adopt_dataset_id(records.dataset_id(&place.name, place.epoch, false, catalog.dataset().id()));
+    cache.announce_named(&place.name, schedule)?;
+    records.forget_from(&place.name, place.epoch);
+    Ok(())
+}
+
+/// Removes all epochs of a name, wherever they wait.
+pub(in crate::client) fn forget_named(sources: &ReadSources, name: &OrderName) {
+    let _entered = sources.namespace().home().enter();
+    sources.records.forget_from(name, 0);
+    if let Some(cache) = &sources.cache {
+        cache.forget_named(name);
     }
 }

@@ -1,10 +1,12 @@
-//! Warming: [`Client::warm`] fetches files into the cache before they are read.
+//! Warming: [`Client::warm`](crate::Client::warm) fetches files into the cache before they are read.
 
-use super::catalog::{Catalog, Catalogs, Scope};
+use super::Orders;
+use super::catalog_listing::list_catalog;
 use super::epochs::EpochOrder;
 use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage};
-use crate::client::Client;
+use crate::client::tables::catalog::source::Scope;
+use crate::client::tables::catalog::{Catalog, Catalogs};
 use crate::content::{FileRange, RangeReader};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -114,52 +116,34 @@ impl WarmSelection {
     }
 }
 
-impl Client {
-    /// Fetches missing files into the cache. Each batch needs one request per storage node, and announced orders go
-    /// first. Warming does not evict files that an announced order still needs. Files are listed in their current
-    /// version.
-    ///
-    /// In a [cache group](crate::ClientBuilder::cache_group), it also brings all files into the group, as far as that has
-    /// space. [`Client::cache_group_stats`] then has the result.
-    ///
-    /// # Errors
-    /// - `Unsupported` without a cache, `Io` if its disk is set aside
-    /// - `NotFound` if the path does not exist or the order contains no files
-    /// - `InvalidInput` if it is neither a file nor a directory
-    /// - `TooLarge` for more than [`ENTRIES_MAX`](crate::policy::ENTRIES_MAX) files
-    /// - other errors of metadata
-    pub async fn warm(&self, order: WarmOrder) -> Result<Warming> {
-        let call = async {
-            let cache = self.cache_to_warm()?;
-            if !self.content().has_group() {
-                cache.disk_health().require_in_use()?;
-            }
-            let mut selection = self.files_of(order).await?;
-            let group_fill = self.content().has_group().then(|| {
-                let (reader, catalogs) = (RangeReader::clone(self.content()), self.inner.orders.catalogs.clone());
-                let filled = CancellationToken::new();
-                let (fill, ends) = (fill_group(reader, catalogs, selection.clone()), filled.clone().drop_guard());
-                let task = tokio::spawn(ReadPriority::prefetch().scope(async move {
-                    Box::pin(fill).await;
-                    drop(ends);
-                }));
-                (AbortOnDropHandle::new(task), filled)
-            });
-            let home = self.home().clone();
-            blocking(move || {
-                let warming = cache.warm(&selection.files, selection.order.take());
-                Ok(Warming { warming, home, selection, group_fill })
-            })
-            .await
-        };
-        self.home().run(call).await
+impl Orders {
+    /// See [`Client::warm`](crate::Client::warm).
+    pub(in crate::client) async fn warm(&self, order: WarmOrder) -> Result<Warming> {
+        let cache = self.cache_to_warm()?;
+        if !self.sources.content.has_group() {
+            cache.disk_health().require_in_use()?;
+        }
+        let mut selection = self.files_of(order).await?;
+        let group_fill = self.sources.content.has_group().then(|| {
+            let (reader, catalogs) = (self.sources.content.clone(), self.catalogs.clone());
+            let filled = CancellationToken::new();
+            let (fill, ends) = (fill_group(reader, catalogs, selection.clone()), filled.clone().drop_guard());
+            let task = tokio::spawn(ReadPriority::prefetch().scope(async move {
+                Box::pin(fill).await;
+                drop(ends);
+            }));
+            (AbortOnDropHandle::new(task), filled)
+        });
+        let home = self.sources.namespace().home().clone();
+        blocking(move || {
+            let warming = cache.warm(&selection.files, selection.order.take());
+            Ok(Warming { warming, home, selection, group_fill })
+        })
+        .await
     }
 
-    /// Reports how much of some files is cached. Fetches nothing.
-    ///
-    /// # Errors
-    /// See [`Client::warm`].
-    pub async fn warmth(&self, order: WarmOrder) -> Result<CacheCoverage> {
+    /// See [`Client::warmth`](crate::Client::warmth).
+    pub(in crate::client) async fn warmth(&self, order: WarmOrder) -> Result<CacheCoverage> {
         let cache = self.cache_to_warm()?;
         let mut selection = self.files_of(order).await?;
         blocking(move || {
@@ -171,12 +155,12 @@ impl Client {
 
     fn cache_to_warm(&self) -> Result<Cache> {
         let without = || Error::new(ErrorKind::Unsupported, "warming requires a cache: set a cache directory");
-        self.inner.cache.clone().ok_or_else(without)
+        self.sources.cache.clone().ok_or_else(without)
     }
 
     async fn files_of(&self, WarmOrder { path, order, reader }: WarmOrder) -> Result<WarmSelection> {
         let is_root = plain(&path).is_empty();
-        let below = || list(self.namespace(), &self.inner.orders.catalogs, &path, &reader);
+        let below = || list(self.sources.namespace(), &self.catalogs, &path, &reader);
         let Some(order) = order else {
             let listing = below().await?;
             return blocking(move || Ok(WarmSelection::all(listing))).await;
@@ -184,7 +168,8 @@ impl Client {
         order.check()?;
         let below = if is_root { None } else { Some(below().await?.files) };
         let (scope, order) = blocking(move || Ok((order.scope(), order))).await?;
-        let catalog = self.inner.orders.catalogs.anew(self.namespace(), Some(self), scope, &reader).await?;
+        let catalog =
+            list_catalog(self.sources.namespace(), &self.catalogs, Some(&self.frozen), scope, &reader).await?;
         blocking(move || {
             let (announced, schedule) = order.resolve(&catalog)?;
             let files = catalog.dataset().clone();
@@ -264,7 +249,8 @@ pub(super) async fn list(
     let attr = namespace.find(reader, path).await.context(|| shown(path))?;
     match attr.kind {
         FileKind::Directory => {
-            let catalog = catalogs.anew(namespace, None, Scope::Tree(plain(path).into_owned()), reader).await?;
+            let catalog =
+                list_catalog(namespace, catalogs, None, Scope::Tree(plain(path).into_owned()), reader).await?;
             Ok(FileListing { files: catalog.dataset().clone(), catalog: Some(catalog) })
         }
         FileKind::File if !reader.may_read(&attr) => {

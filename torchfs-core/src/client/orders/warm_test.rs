@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cache::Cache;
+use crate::client::Client;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
 use crate::shard::fault::Fault;
 use std::time::Duration;

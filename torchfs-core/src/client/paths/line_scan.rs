@@ -2,7 +2,7 @@
 
 use crate::blocking::blocking;
 use crate::client::Client;
-use crate::client::batch::file::BatchFile;
+use crate::client::tables::file::BatchFile;
 use crate::content::FileContent;
 use crate::error::{Context, Result};
 use crate::snapshot_index::{LineSplitter, TextLine};
@@ -17,7 +17,7 @@ impl Client {
         content: Arc<FileContent>,
     ) -> BoxStream<'static, Result<(Vec<TextLine>, u64)>> {
         let file = Arc::new(BatchFile::with_content(path.into(), content));
-        let reader = self.open_ranges(&file, std::iter::once(0..file.file.bytes));
+        let reader = self.inner.orders.sources.open_ranges(&file, std::iter::once(0..file.file.bytes));
         let next = async |state: Option<(crate::BatchReader, LineSplitter, String)>| {
             let Some((mut reader, mut splitter, path)) = state else { return Ok(None) };
             let Some(parts) = reader.next_parts().await else {

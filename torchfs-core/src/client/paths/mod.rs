@@ -13,6 +13,7 @@ pub(super) mod snapshots;
 pub(super) mod sorted_walk;
 pub(super) mod tree;
 pub(super) mod undelete;
+mod version_check;
 pub(super) mod versions;
 mod whole_files;
 
@@ -210,11 +211,7 @@ impl Client {
         if disposal != Disposal::Drop || files.is_empty() {
             return Ok(());
         }
-        match self.namespace().apply_for_done(MetaOp::DropVersions(files)).await {
-            // Lower format levels keep nothing, and free the space after the grace period.
-            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
-            dropped => dropped,
-        }
+        self.namespace().apply_for_done(MetaOp::DropVersions(files)).await
     }
 
     async fn remove_tree(&self, path: &[u8], disposal: Disposal) -> Result<u64> {
@@ -373,6 +370,10 @@ impl Client {
         };
         NewInode { kind, mode, uid, gid, mtime: None }
     }
+}
+
+pub(super) fn is_directory() -> Error {
+    Error::new(ErrorKind::IsDirectory, "this is a directory")
 }
 
 pub(super) fn no_such_file() -> Error {

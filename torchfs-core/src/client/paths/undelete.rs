@@ -1,10 +1,10 @@
 //! Restores earlier versions of files and directories, and reports what does not come back.
 
+use super::version_check::VersionCheck;
 use super::versions::is_exchanged;
 use crate::AsPath;
 use crate::RemotePath;
 use crate::client::Client;
-use crate::client::lazy::version_check::VersionCheck;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::maintenance::EntryLoss;

@@ -1,8 +1,8 @@
 //! Operations on files by path: open them, and read or replace their whole content.
 
+use super::is_directory;
 use crate::AsPath;
-use crate::client::writing::bulk::WrittenContent;
-use crate::client::writing::upload::is_directory;
+use crate::client::bulk::WrittenContent;
 use crate::client::{BatchEntry, Client, File, OpenMode, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};

@@ -1,6 +1,6 @@
 //! [`TrimmedStripe`]: a copy of a stripe with only the bytes of some extents. Extents that shared bytes still do.
 
-use crate::client::writing::bulk::write_packed;
+use crate::client::bulk::write_packed;
 use crate::error::{ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::layout::{Extent, Stripe, StripeShape};

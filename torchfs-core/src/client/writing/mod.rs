@@ -1,18 +1,16 @@
 //! The way of new bytes into stripes, for open files, uploads and the write-back queue alike.
 //!
 //! Bytes wait in `staging`, and an `overlay` says where in a file they belong. `small_writes` packs small contents into
-//! shared stripes, `upload_limit` bounds the stripes in flight, and `extent_merge` keeps files from splintering. An `upload`
-//! writes a file that has no name before its commit, with the steps in `bulk`.
+//! shared stripes, `upload_limit` bounds the stripes in flight, and `extent_merge` keeps files from splintering.
+//! `content` stores the bytes of one stripe.
 
-pub mod bulk;
+pub(super) mod content;
 pub(super) mod extent_merge;
 pub(super) mod overlay;
 pub(super) mod pending_saves;
-pub(super) mod retention;
 pub(super) mod sequential;
 pub(super) mod small_writes;
 pub(super) mod staging;
-pub(super) mod upload;
 pub(super) mod upload_limit;
 
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -41,7 +39,7 @@ pub(super) struct Writing {
     pub uploads: UploadLimit,
     /// A stripe takes at most so many units of `uploads`, which has at least as many.
     pub stripe_units_max: u64,
-    /// Each [`StripeRetention`](retention::StripeRetention) holds a clone.
+    /// Each [`StripeRetention`](super::StripeRetention) holds a clone.
     pub retentions: Arc<()>,
     pub saves: Mutex<PendingSaves>,
 }

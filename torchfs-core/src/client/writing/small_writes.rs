@@ -1,7 +1,7 @@
 //! [`SmallWrites`]: stores small contents that are committed at the same time in shared stripes. Without this, each
 //! small file would need k+m requests. Files of different scopes share no stripe.
 
-use super::bulk::{WrittenContent, write_packed};
+use super::content::{WrittenContent, write_packed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::InodeId;

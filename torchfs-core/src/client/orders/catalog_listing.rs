@@ -1,15 +1,16 @@
-//! [`CatalogSource`]: the directories that a catalog has listed for one user, and whether they have changed since.
+//! Lists the files of a [`Scope`] into a [`Catalog`], from metadata or from the indexes of snapshots.
 
+use super::Orders;
 use crate::blocking::blocking;
-use crate::client::Client;
-use crate::client::orders::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
-use crate::client::orders::frozen::{IndexedFolders, IndexedTree};
+use crate::client::frozen::{FrozenDirectories, IndexedFolders};
+use crate::client::tables::catalog::source::{CatalogSource, DirectoryStamp, QUESTIONS_AT_A_TIME, Scope};
+use crate::client::tables::catalog::{Catalog, Catalogs};
+use crate::client::tables::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, DirEntry, FileKind, Timestamp};
+use crate::meta::{Attr, DirEntry, FileKind};
 use crate::namespace::{Namespace, TreePages, shown};
-use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
 use crate::settings::LIST_ENTRIES_MAX;
 use futures::future::{BoxFuture, join_all};
@@ -19,62 +20,56 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::sync::Mutex as AsyncMutex;
 
-/// Concurrent metadata requests per catalog.
-const QUESTIONS_AT_A_TIME: usize = 16;
-
-/// Files that are checked to detect changes of the whole listing. The files may have been empty when they were listed.
-const SAMPLE_FILES: usize = 16;
-
-/// The directories that a catalog lists. Paths start at the root, without `/` at the beginning and the end. The path of
-/// the root is empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::client) enum Scope {
-    /// All files below a directory, at any depth, without the snapshots below it.
-    Tree(Vec<u8>),
-    /// The files directly in these directories.
-    Folders(BTreeSet<Vec<u8>>),
-}
-
-#[derive(Debug)]
-pub(super) struct CatalogSource {
-    pub scope: Scope,
-    pub reader: UserCredentials,
-    /// The directories of the scope, by path. `None` for one that was missing.
-    named: Vec<(Vec<u8>, Option<DirectoryStamp>)>,
-    below: Vec<DirectoryStamp>,
-    /// For [`Scope::Folders`]: the paths of the entries that are no regular files.
-    pub other_entries: HashSet<Vec<u8>>,
-    /// What came from indexes. Each holds the table.
-    pub trees: Vec<Arc<IndexedTree>>,
-}
-
-/// The state of a directory at the time of its listing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct DirectoryStamp {
-    ino: InodeId,
-    mtime: Timestamp,
-    ctime: Timestamp,
-}
-
-impl From<&Attr> for DirectoryStamp {
-    fn from(attr: &Attr) -> Self {
-        DirectoryStamp { ino: attr.ino, mtime: attr.mtime, ctime: attr.ctime }
+impl Orders {
+    /// Returns a catalog of all files in the scope that `reader` may read. Reuses an existing catalog if nothing has
+    /// changed.
+    ///
+    /// # Errors
+    /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
+    pub(super) async fn catalog(&self, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
+        let namespace = self.sources.namespace();
+        if let Some(current) = self.catalogs.current(namespace, &scope, reader).await {
+            return Ok(current);
+        }
+        list_catalog(namespace, &self.catalogs, Some(&self.frozen), scope, reader).await
     }
 }
 
+/// Like [`Orders::catalog`], but always lists the files again. This also finds files that changed while their
+/// directories did not. It reads the indexes of snapshots only with `frozen`.
+pub(super) fn list_catalog<'a>(
+    namespace: &'a Namespace,
+    catalogs: &'a Catalogs,
+    frozen: Option<&'a FrozenDirectories>,
+    scope: Scope,
+    reader: &'a UserCredentials,
+) -> BoxFuture<'a, Result<Arc<Catalog>>> {
+    Box::pin(async move {
+        let token = namespace.token();
+        let (source, table) = match CatalogSource::list(namespace, frozen, scope.clone(), reader).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Stale | ErrorKind::DataLoss) => {
+                tracing::warn!("the files of an order are listed without an index: {error}");
+                CatalogSource::list(namespace, None, scope, reader).await?
+            }
+            listed => listed?,
+        };
+        Ok(catalogs.add(blocking(move || Catalog::new(table, Some(source), token)).await?))
+    })
+}
+
 impl CatalogSource {
-    /// Lists a scope, from the indexes of snapshots if there is a client to read them. Missing directories count as empty,
+    /// Lists a scope, from the indexes of snapshots if `frozen` is given. Missing directories count as empty,
     /// except the root of a tree. The pages of other directories also fill the cache of metadata, for the opens of a mount.
-    pub async fn list(
+    async fn list(
         namespace: &Namespace,
-        client: Option<&Client>,
+        frozen: Option<&FrozenDirectories>,
         scope: Scope,
         reader: &UserCredentials,
     ) -> Result<(Self, Arc<FileTable>)> {
         let (named, below, other_entries, trees) = Default::default();
         let mut source =
             CatalogSource { scope: scope.clone(), reader: reader.clone(), named, below, other_entries, trees };
-        let mut indexed = client.map(|client| IndexedFolders::new(client, reader));
+        let mut indexed = frozen.map(|frozen| IndexedFolders::new(frozen, reader));
         let mut builder = FileTableBuilder::new(InodeId::ROOT, Vec::new()).readable_by(reader.clone());
         match scope {
             Scope::Tree(path) => {
@@ -91,12 +86,14 @@ impl CatalogSource {
             Scope::Folders(paths) => builder = source.list_folders(namespace, paths, indexed.as_mut(), builder).await?,
         }
         builder.find_hashes(namespace).await?;
-        let table;
-        (table, source.trees) = match indexed {
+        let (table, trees) = match indexed {
             Some(indexed) => indexed.finish(builder).await?,
             None => (Arc::new(blocking(move || Ok(builder.finish())).await?), Vec::new()),
         };
-        source.named.extend(source.trees.iter().map(|tree| (tree.prefix().to_vec(), Some((&tree.root).into()))));
+        for tree in trees {
+            source.named.push((tree.prefix().to_vec(), Some((&tree.root).into())));
+            source.trees.push(tree);
+        }
         Ok((source, table))
     }
 
@@ -197,36 +194,5 @@ impl CatalogSource {
         let is_open = reader.may_search(&attr) && (matches!(self.scope, Scope::Folders(_)) || reader.may_read(&attr));
         let denied = || Error::new(ErrorKind::PermissionDenied, "the directory may not be read");
         is_open.then_some(attr).ok_or_else(denied)
-    }
-
-    pub fn covers(&self, scope: &Scope, reader: &UserCredentials) -> bool {
-        self.reader == *reader
-            && match (&self.scope, scope) {
-                (Scope::Folders(all), Scope::Folders(some)) => all.is_superset(some),
-                (own, other) => own == other,
-            }
-    }
-
-    /// Whether the directories and a sample of their files are unchanged.
-    pub async fn is_unchanged(&self, namespace: &Namespace, files: &[DataFile]) -> bool {
-        let mut asked: Vec<BoxFuture<'_, Result<bool>>> = Vec::new();
-        for (path, stamp) in &self.named {
-            let Some(stamp) = *stamp else { return false };
-            asked.push(async move { Ok(stamp == (&namespace.find(&self.reader, path).await?).into()) }.boxed());
-        }
-        for &stamp in &self.below {
-            asked.push(async move { Ok(stamp == (&namespace.attr(stamp.ino).await?).into()) }.boxed());
-        }
-        for &DataFile { key, .. } in files.iter().step_by(files.len().div_ceil(SAMPLE_FILES).max(1)) {
-            let is_same = move |attr: Attr| attr.version == key.version && attr.nlink > 0;
-            asked.push(async move { namespace.attr(key.ino).await.map(is_same) }.boxed());
-        }
-        let mut answers = stream::iter(asked).buffer_unordered(QUESTIONS_AT_A_TIME);
-        while let Some(is_same) = answers.next().await {
-            if !is_same.unwrap_or(false) {
-                return false;
-            }
-        }
-        true
     }
 }

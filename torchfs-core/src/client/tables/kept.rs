@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// So many are kept without a reader: for the training and validation data of the next jobs.
-pub(super) const IDLE_MAX: usize = 16;
+pub(in crate::client) const IDLE_MAX: usize = 16;
 
 /// A reader without an order counts for this long.
 const READER_PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -16,7 +16,7 @@ const READER_PAUSE_MAX: Duration = Duration::from_secs(600);
 const TABLE_FILES_MIN: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TableUse {
+pub(in crate::client) enum TableUse {
     /// An order or a dataset holds it, so dropping it would free nothing.
     Held,
     Read,
@@ -25,7 +25,7 @@ pub(super) enum TableUse {
 
 /// When a table last had a reader.
 #[derive(Debug, Default)]
-pub(super) struct LastRead(Mutex<Option<Instant>>);
+pub(in crate::client) struct LastRead(Mutex<Option<Instant>>);
 
 impl LastRead {
     pub fn note(&self) {
@@ -42,7 +42,7 @@ impl LastRead {
 }
 
 /// Keeps the held tables and the two latest, which are the last. The others have [`ENTRIES_MAX`] files together with those.
-pub(super) fn trim<T>(tables: &mut VecDeque<T>, judge: impl Fn(&T) -> (usize, TableUse)) {
+pub(in crate::client) fn trim<T>(tables: &mut VecDeque<T>, judge: impl Fn(&T) -> (usize, TableUse)) {
     let (mut files, mut idle) = (0, 0);
     for table in std::mem::take(tables).into_iter().rev() {
         let (own, used) = judge(&table);

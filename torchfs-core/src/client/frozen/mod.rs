@@ -7,19 +7,19 @@ mod folders;
 mod index;
 mod view;
 
-pub(super) use folders::{IndexedFolders, IndexedTree};
+pub(super) use folders::IndexedFolders;
 pub use view::{DatasetView, ViewRow};
 
-use super::file_listing::DatasetListing;
-use super::kept::{IDLE_MAX, LastRead, trim};
 use crate::blocking::blocking;
-use crate::client::batch::file::BatchFile;
-use crate::client::batch::found::FoundFile;
-use crate::client::{BatchReader, Client};
+use crate::client::batch::{BatchReader, ReadSources};
+use crate::client::tables::file::BatchFile;
+use crate::client::tables::file_listing::DatasetListing;
+use crate::client::tables::found::FoundFile;
+use crate::client::tables::kept::{IDLE_MAX, LastRead, trim};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{FROZEN_VERSION, FileKind};
-use crate::namespace::{plain, shown};
+use crate::namespace::{Namespace, plain, shown};
 use crate::policy::DataFile;
 use crate::security::TokenId;
 use crate::snapshot_index::{IndexView, Selection, SelectionKind, TreeSummary};
@@ -69,8 +69,9 @@ struct FoundIndex {
 }
 
 /// The directories of a client, the one that was asked for last at the end.
-#[derive(Debug, Default)]
-pub(in crate::client) struct FrozenDirectories {
+#[derive(Debug)]
+pub(super) struct FrozenDirectories {
+    sources: Arc<ReadSources>,
     lines: index::RecentLines,
     kept: Mutex<VecDeque<Arc<FrozenDirectory>>>,
 }
@@ -81,40 +82,10 @@ fn replaced(path: &[u8]) -> Error {
 }
 
 /// The directory that a path leads to now, if it is in a snapshot.
-async fn frozen_at(client: &Client, path: &[u8]) -> Result<Option<InodeId>> {
-    match client.namespace().resolve(path).await {
+async fn frozen_at(namespace: &Namespace, path: &[u8]) -> Result<Option<InodeId>> {
+    match namespace.resolve(path).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotDirectory) => Ok(None),
         resolved => Ok(resolved?.attr.filter(|it| it.kind == FileKind::Directory && it.is_frozen()).map(|it| it.ino)),
-    }
-}
-
-#[doc(hidden)]
-impl Client {
-    /// The directory at a path, if it is in a snapshot. With `bound`, it fails with `Stale` unless it has that inode.
-    pub fn open_frozen<'a>(
-        &'a self,
-        path: &'a [u8],
-        bound: Option<InodeId>,
-    ) -> BoxFuture<'a, Result<Option<Arc<FrozenDirectory>>>> {
-        Box::pin(async move {
-            let (mut root, kept, asked) = (plain(path).into_owned(), &self.inner.orders.frozen, Instant::now());
-            root.extend((!root.is_empty()).then_some(b'/'));
-            let token = self.meta().token();
-            if let Some(known) = bound.and_then(|ino| kept.find(&root, ino, token))
-                && known.found.lock().as_ref().is_some_and(|found| !found.is_broken())
-            {
-                return known.check(self).await.map(|()| Some(known.clone()));
-            }
-            let ino = frozen_at(self, plain(path).as_ref()).await.context(|| shown(path))?;
-            let found = kept.note(root, ino, token);
-            if bound.is_some_and(|bound| ino != Some(bound)) {
-                return Err(replaced(path));
-            }
-            if let Some(directory) = &found {
-                directory.find_index(self, asked).await.context(|| shown(path))?;
-            }
-            Ok(found)
-        })
     }
 }
 
@@ -157,19 +128,19 @@ impl FrozenDirectory {
     }
 
     /// Asks metadata, unless it has an index or was asked after `since`.
-    async fn find_index(&self, client: &Client, since: Instant) -> Result<()> {
+    async fn find_index(&self, frozen: &FrozenDirectories, since: Instant) -> Result<()> {
         let _turn = self.turn.lock().await;
         let is_known = |found: &FoundIndex| found.asked > since || (found.usable().is_some() && !found.is_broken());
         if self.found.lock().as_ref().is_some_and(is_known) {
             return Ok(());
         }
         let asked = Instant::now();
-        let answer = client.meta().snapshot_index(self.ino).await?;
+        let answer = frozen.sources.namespace().session().snapshot_index(self.ino).await?;
         let index = match answer.file {
             None => None,
-            Some((attr, content)) => Some(match client.inner.orders.frozen.open_index(attr.ino) {
+            Some((attr, content)) => Some(match frozen.open_index(attr.ino) {
                 Some(shared) => Ok(shared),
-                None => OpenIndex::open(client, &self.root, attr, content).await,
+                None => OpenIndex::open(&frozen.sources, &self.root, attr, content).await,
             }),
         };
         let index = index.map(|index| index.and_then(|index| index.with_directory(self.ino)));
@@ -183,18 +154,18 @@ impl FrozenDirectory {
         Ok(())
     }
 
-    /// What [`Client::open_frozen`] does for a bound reader, for one that keeps the directory.
-    pub(crate) async fn confirm(&self, client: &Client) -> Result<()> {
+    /// See [`FrozenDirectory::confirm`].
+    pub(super) async fn check_bound(&self, frozen: &FrozenDirectories) -> Result<()> {
         let is_broken = self.found.lock().as_ref().is_some_and(FoundIndex::is_broken);
         if is_broken {
             *self.checked.lock() = None;
         }
-        self.check(client).await?;
-        if is_broken { Box::pin(self.find_index(client, Instant::now())).await } else { Ok(()) }
+        self.check(frozen).await?;
+        if is_broken { Box::pin(self.find_index(frozen, Instant::now())).await } else { Ok(()) }
     }
 
     /// Fails with `Stale` if its path has stopped leading to it.
-    async fn check(&self, client: &Client) -> Result<()> {
+    async fn check(&self, frozen: &FrozenDirectories) -> Result<()> {
         let (now, path) = (Instant::now(), plain(&self.root));
         self.read.note();
         let before = {
@@ -205,7 +176,7 @@ impl FrozenDirectory {
             // Other batches go on meanwhile, unless an earlier check has failed.
             checked.as_mut().map(|checked| std::mem::replace(checked, now))
         };
-        let failure = match timeout(CHECK_DEADLINE, frozen_at(client, &path)).await {
+        let failure = match timeout(CHECK_DEADLINE, frozen_at(frozen.sources.namespace(), &path)).await {
             Ok(Ok(found)) if found != Some(self.ino) => replaced(&path),
             Ok(Err(error)) if !error.kind().is_transient() => error.context(shown(&path)),
             _ => {
@@ -219,18 +190,18 @@ impl FrozenDirectory {
         Err(failure)
     }
 
-    /// All its regular files, from its index if it has one.
-    pub fn listing<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<DatasetListing>> {
+    /// See [`FrozenDirectory::listing`].
+    pub(super) fn list<'a>(&'a self, frozen: &'a FrozenDirectories) -> BoxFuture<'a, Result<DatasetListing>> {
         let list = async || {
             let listing = match self.view(Selection { of: SelectionKind::Files, suffixes: None }).await? {
-                Some(view) => view.listing(client).await.context(|| shown(&self.root))?,
-                None => DatasetListing::list(client.namespace(), &self.root).await?,
+                Some(view) => view.listing(frozen).await.context(|| shown(&self.root))?,
+                None => DatasetListing::list(frozen.sources.namespace(), &self.root).await?,
             };
             if listing.table.root_inode() == self.ino { Ok(listing) } else { Err(replaced(&self.root)) }
         };
         Box::pin(async move {
             let listing = self.listing.get_or_try_init(list).await?.clone();
-            client.inner.orders.frozen.trim();
+            frozen.trim();
             Ok(listing)
         })
     }
@@ -255,17 +226,21 @@ impl FrozenDirectory {
         })
     }
 
-    /// Opens whole files of its listing by their relative paths.
-    pub fn open_batch<'a>(&'a self, client: &'a Client, paths: Vec<&'a [u8]>) -> BoxFuture<'a, Result<BatchReader>> {
+    /// See [`FrozenDirectory::open_batch`].
+    pub(super) fn open_files<'a>(
+        &'a self,
+        frozen: &'a FrozenDirectories,
+        paths: Vec<&'a [u8]>,
+    ) -> BoxFuture<'a, Result<BatchReader>> {
         Box::pin(async move {
-            let table = self.listing(client).await?.table;
+            let table = self.list(frozen).await?.table;
             let missing = |path: &[u8]| {
                 Error::new(ErrorKind::NotFound, "no such file").context(shown(&[&self.root[..], path].concat()))
             };
             let find = |path| {
                 table.find_path(path).map(|number| FoundFile::Row(table.clone(), number)).ok_or_else(|| missing(path))
             };
-            Ok(client.open_whole(paths.into_iter().map(find)))
+            Ok(frozen.sources.open_whole(paths.into_iter().map(find)))
         })
     }
 
@@ -275,8 +250,40 @@ impl FrozenDirectory {
 }
 
 impl FrozenDirectories {
-    fn all(&self, client: &Client) -> Vec<Arc<FrozenDirectory>> {
-        let token = client.meta().token();
+    pub fn new(sources: Arc<ReadSources>) -> Self {
+        FrozenDirectories { sources, lines: Mutex::default(), kept: Mutex::default() }
+    }
+
+    /// The directory at a path, if it is in a snapshot. With `bound`, it fails with `Stale` unless it has that inode.
+    pub fn open<'a>(
+        &'a self,
+        path: &'a [u8],
+        bound: Option<InodeId>,
+    ) -> BoxFuture<'a, Result<Option<Arc<FrozenDirectory>>>> {
+        Box::pin(async move {
+            let mut root = plain(path).into_owned();
+            let asked = Instant::now();
+            root.extend((!root.is_empty()).then_some(b'/'));
+            let token = self.sources.namespace().token();
+            if let Some(known) = bound.and_then(|ino| self.find(&root, ino, token))
+                && known.found.lock().as_ref().is_some_and(|found| !found.is_broken())
+            {
+                return known.check(self).await.map(|()| Some(known.clone()));
+            }
+            let ino = frozen_at(self.sources.namespace(), plain(path).as_ref()).await.context(|| shown(path))?;
+            let found = self.note(root, ino, token);
+            if bound.is_some_and(|bound| ino != Some(bound)) {
+                return Err(replaced(path));
+            }
+            if let Some(directory) = &found {
+                directory.find_index(self, asked).await.context(|| shown(path))?;
+            }
+            Ok(found)
+        })
+    }
+
+    fn all(&self) -> Vec<Arc<FrozenDirectory>> {
+        let token = self.sources.namespace().token();
         self.kept.lock().iter().rev().filter(|it| it.token == token).cloned().collect()
     }
 
@@ -344,17 +351,17 @@ impl FrozenDirectories {
     }
 
     /// The archives at these paths, as far as views of their members know them. They are as old as for a bound reader.
-    pub fn archives<'a>(&'a self, client: &'a Client, paths: &'a [&[u8]]) -> BoxFuture<'a, Vec<Option<BatchFile>>> {
+    pub fn archives<'a>(&'a self, paths: &'a [&[u8]]) -> BoxFuture<'a, Vec<Option<BatchFile>>> {
         Box::pin(async move {
             let mut found: Vec<Option<BatchFile>> = paths.iter().map(|_| None).collect();
-            for directory in self.all(client) {
+            for directory in self.all() {
                 let view = directory.views.lock().iter().find(|view| view.has_archives()).cloned();
                 let Some(view) = view.filter(|_| paths.iter().any(|path| directory.relative(path).is_some())) else {
                     continue;
                 };
-                if directory.check(client).await.is_ok() {
+                if directory.check(self).await.is_ok() {
                     for (path, found) in paths.iter().zip(&mut found).filter(|(_, found)| found.is_none()) {
-                        *found = directory.relative(path).and_then(|path| view.archive(client, path));
+                        *found = directory.relative(path).and_then(|path| view.archive(self, path));
                     }
                 }
             }
@@ -368,19 +375,18 @@ impl FrozenDirectories {
     /// If metadata does not answer.
     pub async fn resolve(
         &self,
-        client: &Client,
         (paths, expected): (&[&[u8]], &[Option<DataFile>]),
         found: &mut [Option<FoundFile>],
     ) -> Result<()> {
         if expected.iter().flatten().any(|file| file.key.version == FROZEN_VERSION) {
-            for (at, archive) in self.archives(client, paths).await.into_iter().enumerate() {
+            for (at, archive) in self.archives(paths).await.into_iter().enumerate() {
                 found[at] = archive
                     .filter(|archive| Some(archive.file) == expected[at])
                     .map(FoundFile::from)
                     .or(found[at].take());
             }
         }
-        for directory in self.all(client) {
+        for directory in self.all() {
             let Some(DatasetListing { table, .. }) = directory.listing.get() else { continue };
             let find = |at: usize| Some((at, table.find_path(directory.relative(paths[at])?)?));
             let listed: Vec<_> = (0..paths.len()).filter(|&at| found[at].is_none()).filter_map(find).collect();
@@ -389,10 +395,10 @@ impl FrozenDirectories {
             }
             directory.read.note();
             // These readers are not bound, and only a lease spares them a request for each batch.
-            if client.inner.orders.caches_metadata {
-                Box::pin(client.namespace().cache_metadata()).await;
+            if self.sources.caches_metadata {
+                Box::pin(self.sources.namespace().cache_metadata()).await;
             }
-            match Box::pin(frozen_at(client, &plain(&directory.root))).await {
+            match Box::pin(frozen_at(self.sources.namespace(), &plain(&directory.root))).await {
                 Ok(Some(ino)) if ino == directory.ino => {
                     listed.into_iter().for_each(|(at, number)| found[at] = Some(FoundFile::Row(table.clone(), number)));
                 }

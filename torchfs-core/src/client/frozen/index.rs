@@ -3,8 +3,8 @@
 use crate::blocking::blocking;
 use crate::cache::ByteSource;
 use crate::cache_group::ReadIntent;
-use crate::client::Client;
-use crate::client::batch::file::BatchFile;
+use crate::client::batch::ReadSources;
+use crate::client::tables::file::BatchFile;
 use crate::content::{FileContent, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
@@ -48,18 +48,23 @@ pub(super) struct OpenIndex {
     copy: OnceLock<Option<AbortOnDropHandle<()>>>,
 }
 
-async fn read_one(client: &Client, file: &Arc<BatchFile>, range: Range<u64>) -> Result<Bytes> {
-    client.open_ranges(file, std::iter::once(range)).read_to_end().await.remove(0)
+async fn read_one(sources: &Arc<ReadSources>, file: &Arc<BatchFile>, range: Range<u64>) -> Result<Bytes> {
+    sources.open_ranges(file, std::iter::once(range)).read_to_end().await.remove(0)
 }
 
 impl OpenIndex {
     /// `directory` names it in errors.
-    pub async fn open(client: &Client, directory: &[u8], attr: Attr, content: Content) -> Result<Arc<OpenIndex>> {
+    pub async fn open(
+        sources: &Arc<ReadSources>,
+        directory: &[u8],
+        attr: Attr,
+        content: Content,
+    ) -> Result<Arc<OpenIndex>> {
         let (size, content) = (attr.size, Arc::new(FileContent::new(attr, content)));
         let file = Arc::new(BatchFile::with_content([directory, b"(index)"].concat().into(), content.clone()));
-        let trailer = read_one(client, &file, size.saturating_sub(TRAILER_BYTES)..size).await?;
+        let trailer = read_one(sources, &file, size.saturating_sub(TRAILER_BYTES)..size).await?;
         let (range, checksum) = head_range(&trailer, size)?;
-        let bytes = read_one(client, &file, range.clone()).await?;
+        let bytes = read_one(sources, &file, range.clone()).await?;
         let head = Arc::new(blocking(move || IndexHead::decode(&bytes, range.start, checksum)).await?);
         Ok(Arc::new(OpenIndex {
             content,
@@ -76,10 +81,10 @@ impl OpenIndex {
     }
 
     /// `None` for an index of release 0.4.
-    pub async fn attributes(&self, client: &Client) -> Result<Option<Arc<IndexAttributes>>> {
+    pub async fn attributes(&self, sources: &Arc<ReadSources>) -> Result<Option<Arc<IndexAttributes>>> {
         let Some(range) = self.head.attributes.clone() else { return Ok(None) };
         let read = async || {
-            let (bytes, head) = (read_one(client, &self.file, range).await?, self.head.clone());
+            let (bytes, head) = (read_one(sources, &self.file, range).await?, self.head.clone());
             blocking(move || IndexAttributes::decode(&bytes, &head).map(Arc::new)).await
         };
         self.attributes.get_or_try_init(read).await.cloned().map(Some).map_err(|error| self.failed(error))
@@ -101,7 +106,7 @@ impl OpenIndex {
         error
     }
 
-    pub async fn read(&self, client: &Client, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+    pub async fn read(&self, sources: &Arc<ReadSources>, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         let (mut reads, mut numbers) = (Vec::<Range<u64>>::new(), Vec::with_capacity(ranges.len()));
         for range in ranges {
             let follows = |last: &&mut Range<u64>| {
@@ -113,7 +118,7 @@ impl OpenIndex {
             }
             numbers.push(reads.len() - 1);
         }
-        let read = client.open_ranges(&self.file, reads.iter().cloned()).read_to_end().await;
+        let read = sources.open_ranges(&self.file, reads.iter().cloned()).read_to_end().await;
         let slice = |(range, number): (&Range<u64>, usize)| {
             let start = (range.start - reads[number].start) as usize;
             Ok(read[number].as_ref().map_err(Error::clone)?.slice(start..start + (range.end - range.start) as usize))
@@ -122,8 +127,12 @@ impl OpenIndex {
     }
 
     /// The lines whose rows are in these ranges.
-    pub async fn lines(&self, client: &Client, rows: &[Range<u64>]) -> Result<Vec<HashedRecord>> {
-        let recent = &client.inner.orders.frozen.lines;
+    pub async fn lines(
+        &self,
+        sources: &Arc<ReadSources>,
+        recent: &RecentLines,
+        rows: &[Range<u64>],
+    ) -> Result<Vec<HashedRecord>> {
         let known: Vec<_> =
             rows.iter().map(|row| recent.lock().get((self.ino(), row.start)).copied().ok_or(row)).collect();
         let mut missing: Vec<Range<u64>> = known.iter().filter_map(|known| known.err().cloned()).collect();
@@ -132,7 +141,7 @@ impl OpenIndex {
 
         let mut read = Vec::with_capacity(missing.len());
         for some in missing.chunks(LINES_AT_A_TIME) {
-            for (row, bytes) in some.iter().zip(self.read(client, some).await?) {
+            for (row, bytes) in some.iter().zip(self.read(sources, some).await?) {
                 let line = HashedRecord::decode(&bytes);
                 recent.lock().insert((self.ino(), row.start), line);
                 read.push(line);
@@ -143,12 +152,12 @@ impl OpenIndex {
     }
 
     /// Begins to copy it to the disk cache, once. Each sample of a full shuffle would otherwise cost storage a second read.
-    pub fn copy_to_cache(&self, client: &Client) {
+    pub fn copy_to_cache(&self, sources: &ReadSources) {
         self.copy.get_or_init(|| {
-            let (file, cache) = (self.file.file, client.inner.cache.as_ref()?);
+            let (file, cache) = (self.file.file, sources.cache.as_ref()?);
             let fits = file.bytes <= cache.stats().limit_bytes / CACHE_PART;
             let cached = fits.then(|| cache.open_file(file.key, file.bytes))??;
-            let reader = client.content().with_intent(ReadIntent::Order(file.key.ino.0));
+            let reader = sources.content.with_intent(ReadIntent::Order(file.key.ino.0));
             let source: Arc<dyn ByteSource> = Arc::new(StoredVersion { file: self.content.clone(), reader });
             let copy = async move {
                 for start in (0..file.bytes).step_by(READ_BYTES_MAX as usize) {

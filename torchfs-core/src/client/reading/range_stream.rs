@@ -1,6 +1,7 @@
 //! [`FileSnapshot::stream_range`]: the one stream of a range. It has all bytes in order, or ends with an error.
 
-use super::{BatchReader, FileSnapshot};
+use super::snapshot::FileSnapshot;
+use crate::client::BatchReader;
 use crate::error::Result;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};

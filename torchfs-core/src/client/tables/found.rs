@@ -1,7 +1,7 @@
 //! [`FoundFile`]: what a path or an index of a batch leads to.
 
 use super::file::BatchFile;
-use crate::client::orders::file_table::FileTable;
+use crate::client::tables::file_table::FileTable;
 use crate::policy::DataFile;
 use std::sync::Arc;
 

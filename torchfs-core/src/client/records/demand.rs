@@ -1,7 +1,7 @@
 //! [`OrderDemand`]: which files the orders of a client still need. It decides what the disk cache keeps.
 
 use crate::cache::{AdmissionPriority, DatasetDemand, PrefetchBackoff};
-use crate::client::orders::file_table::FileTable;
+use crate::client::tables::file_table::FileTable;
 use crate::ids::FileKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};

@@ -1,6 +1,6 @@
 //! [`RecordOrder`]: the byte ranges that a reader will read in an epoch.
 
-use crate::client::orders::entries::{OrderPlace, PathList, check_rank, rank_share};
+use crate::client::records::entries::{OrderPlace, PathList, check_rank, rank_share};
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
 use std::ops::Range;

@@ -83,7 +83,7 @@ pub struct OrderPlace {
 
 impl OrderPlace {
     /// Entries that all workers read in one turn.
-    pub(super) fn turn_entries(&self) -> u64 {
+    pub(in crate::client) fn turn_entries(&self) -> u64 {
         (self.workers.max(1) as u64).saturating_mul(self.batch_size.max(1) as u64)
     }
 }
@@ -112,7 +112,7 @@ pub struct AnnouncedOrder {
 }
 
 impl AnnouncedOrder {
-    pub(super) fn add_unknown(&mut self, shown: impl FnOnce() -> String) {
+    pub(in crate::client) fn add_unknown(&mut self, shown: impl FnOnce() -> String) {
         self.unknown += 1;
         self.first_unknown.get_or_insert_with(shown);
     }
@@ -137,24 +137,28 @@ impl AnnouncedOrder {
 }
 
 /// Refuses the numbers that are reserved for predicted epochs.
-pub(super) fn check_epoch(epoch: u64) -> Result<()> {
+pub(in crate::client) fn check_epoch(epoch: u64) -> Result<()> {
     let message = || format!("epoch {epoch}: the highest number is {}", PREDICTED_EPOCHS - 1);
     if epoch < PREDICTED_EPOCHS { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
 }
 
-pub(super) fn check_rank(rank: u32, world_size: u32) -> Result<()> {
+pub(in crate::client) fn check_rank(rank: u32, world_size: u32) -> Result<()> {
     let message = || format!("rank {rank} of {world_size}: ranks are counted from 0");
     if rank < world_size { Ok(()) } else { Err(Error::new(ErrorKind::InvalidInput, message())) }
 }
 
 /// The indices of the entries that a rank reads, of `all`.
-pub(super) fn rank_share(all: usize, rank: u32, world_size: u32) -> impl ExactSizeIterator<Item = usize> + use<> {
+pub(in crate::client) fn rank_share(
+    all: usize,
+    rank: u32,
+    world_size: u32,
+) -> impl ExactSizeIterator<Item = usize> + use<> {
     let (rank, world) = (rank as usize, world_size as usize);
     (0..all.div_ceil(world)).map(move |entry| (entry * world + rank) % all)
 }
 
 /// The directory of a path. `None` if it has no name.
-pub(super) fn directory_of(path: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(in crate::client) fn directory_of(path: &[u8]) -> Option<Cow<'_, [u8]>> {
     let end = path.iter().rposition(|&byte| byte != b'/')? + 1;
     let start = path[..end].iter().rposition(|&byte| byte == b'/').map_or(0, |slash| slash + 1);
     Some(plain(&path[..start]))

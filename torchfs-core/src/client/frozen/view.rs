@@ -2,13 +2,14 @@
 //!
 //! Each part of an order becomes a small listing, in which the batches of that part find their files again.
 
+use super::FrozenDirectories;
 use super::index::OpenIndex;
 use crate::blocking::blocking;
-use crate::client::batch::file::BatchFile;
-use crate::client::batch::found::FoundFile;
-use crate::client::orders::file_listing::DatasetListing;
-use crate::client::orders::file_table::{FileTable, FileTableBuilder};
-use crate::client::{BatchReader, Client};
+use crate::client::batch::BatchReader;
+use crate::client::tables::file::BatchFile;
+use crate::client::tables::file_listing::DatasetListing;
+use crate::client::tables::file_table::{FileTable, FileTableBuilder};
+use crate::client::tables::found::FoundFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::integrity::FileHash;
@@ -114,15 +115,15 @@ impl DatasetView {
         matches!(self.view.selection.of, SelectionKind::Members | SelectionKind::Samples | SelectionKind::Lines)
     }
 
-    pub(super) fn archive(&self, client: &Client, path: &[u8]) -> Option<BatchFile> {
+    pub(super) fn archive(&self, frozen: &FrozenDirectories, path: &[u8]) -> Option<BatchFile> {
         let row = self.view.archive(path)?;
-        self.note_extents(client, &row);
+        self.note_extents(frozen, &row);
         Some(self.batch_file(&row))
     }
 
-    fn note_extents(&self, client: &Client, row: &IndexRow) {
+    fn note_extents(&self, frozen: &FrozenDirectories, row: &IndexRow) {
         if let RowPlace::Extents(range) = &row.place {
-            client.content().note_indexed(row.ino, &self.index.content, range.clone());
+            frozen.sources.content.note_indexed(row.ino, &self.index.content, range.clone());
         }
     }
 
@@ -146,20 +147,24 @@ impl DatasetView {
     }
 
     /// The same rows in a new index, if a read has failed because this one is deleted. Otherwise returns `error`.
-    fn renewed<'a>(&'a self, client: &'a Client, error: Error) -> BoxFuture<'a, Result<&'a Arc<DatasetView>>> {
+    fn renewed<'a>(
+        &'a self,
+        frozen: &'a FrozenDirectories,
+        error: Error,
+    ) -> BoxFuture<'a, Result<&'a Arc<DatasetView>>> {
         let open = move || async move {
             if error.kind() != ErrorKind::Stale {
                 return Err(error);
             }
             let (ino, path) = self.directory.clone();
-            let found = match client.meta().snapshot_index(ino).await {
+            let found = match frozen.sources.namespace().session().snapshot_index(ino).await {
                 Err(failure) if failure.kind().is_transient() => return Err(failure),
                 found => found.ok().and_then(|found| found.file),
             };
             let Some((attr, content)) = found.filter(|(attr, _)| attr.ino != self.index.ino()) else {
                 return Err(error);
             };
-            let index = OpenIndex::open(client, &path, attr, content).await?.with_directory(ino)?;
+            let index = OpenIndex::open(&frozen.sources, &path, attr, content).await?.with_directory(ino)?;
 
             let head = index.head.clone();
             let selection = self.view.selection.clone();
@@ -172,15 +177,19 @@ impl DatasetView {
     }
 
     /// Reads the rows at [`distinct`] positions.
-    pub(super) async fn read_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
+    pub(super) async fn read_rows(
+        self: &Arc<Self>,
+        frozen: &FrozenDirectories,
+        positions: &[u32],
+    ) -> Result<Vec<IndexRow>> {
         let view = self.latest();
-        match view.read_own_rows(client, positions).await {
-            Err(error) => view.renewed(client, error).await?.read_own_rows(client, positions).await,
+        match view.read_own_rows(frozen, positions).await {
+            Err(error) => view.renewed(frozen, error).await?.read_own_rows(frozen, positions).await,
             rows => rows,
         }
     }
 
-    async fn read_own_rows(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<IndexRow>> {
+    async fn read_own_rows(self: &Arc<Self>, frozen: &FrozenDirectories, positions: &[u32]) -> Result<Vec<IndexRow>> {
         let locate = |(number, &position)| self.view.locate(position).map(|(block, offset)| (block, offset, number));
         let mut wanted: Vec<(u32, u32, usize)> = positions.iter().enumerate().map(locate).collect::<Result<_>>()?;
         wanted.sort_unstable();
@@ -190,7 +199,7 @@ impl DatasetView {
         while blocks.len() > 0 {
             let some: Vec<(u32, Vec<u32>)> = blocks.by_ref().take(BLOCKS_AT_A_TIME).collect();
             let ranges: Vec<_> = some.iter().map(|(block, _)| self.view.block_range(*block)).collect();
-            let (read, this) = (self.index.read(client, &ranges).await, self.clone());
+            let (read, this) = (self.index.read(&frozen.sources, &ranges).await, self.clone());
             let decode = move || {
                 let decoded =
                     some.iter().zip(read?).map(|((block, offsets), bytes)| this.view.decode(*block, &bytes, offsets));
@@ -199,7 +208,7 @@ impl DatasetView {
             let decoded = if ranges.len() > INLINE_BLOCKS_MAX { blocking(decode).await } else { decode() };
             rows.extend(decoded.map_err(|error| self.index.failed(error))?.into_iter().flatten());
         }
-        rows.iter().for_each(|row| self.note_extents(client, row));
+        rows.iter().for_each(|row| self.note_extents(frozen, row));
         let mut numbered: Vec<(usize, IndexRow)> = wanted.iter().map(|row| row.2).zip(rows).collect();
         numbered.sort_by_key(|(number, _)| *number);
         Ok(numbered.into_iter().map(|(_, row)| row).collect())
@@ -208,7 +217,7 @@ impl DatasetView {
     /// Converts the row at each position: from an announced part if one has it, and otherwise from the index.
     async fn map_rows<T>(
         self: &Arc<Self>,
-        client: &Client,
+        frozen: &FrozenDirectories,
         positions: &[u32],
         of_part: impl Fn(&Arc<FileTable>, u32) -> T,
         of_row: impl Fn(&IndexRow) -> T,
@@ -225,43 +234,52 @@ impl DatasetView {
         let found: Vec<Option<T>> = positions.iter().map(&mut find).collect();
         let missing =
             distinct(positions.iter().zip(&found).filter(|(_, it)| it.is_none()).map(|(at, _)| *at).collect());
-        let rows = self.read_rows(client, &missing).await?;
+        let rows = self.read_rows(frozen, &missing).await?;
         let complete = |(found, &position): (Option<T>, &u32)| {
             found.unwrap_or_else(|| of_row(&rows[number_of(&missing, position)]))
         };
         Ok(found.into_iter().zip(positions).map(complete).collect())
     }
 
-    async fn lines(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<(u64, HashedRecord)>> {
+    async fn lines(
+        self: &Arc<Self>,
+        frozen: &FrozenDirectories,
+        positions: &[u32],
+    ) -> Result<Vec<(u64, HashedRecord)>> {
         let view = self.latest();
-        match view.own_lines(client, positions).await {
-            Err(error) => view.renewed(client, error).await?.own_lines(client, positions).await,
+        match view.own_lines(frozen, positions).await {
+            Err(error) => view.renewed(frozen, error).await?.own_lines(frozen, positions).await,
             lines => lines,
         }
     }
 
     /// Each with the inode of its file.
-    async fn own_lines(&self, client: &Client, positions: &[u32]) -> Result<Vec<(u64, HashedRecord)>> {
+    async fn own_lines(&self, frozen: &FrozenDirectories, positions: &[u32]) -> Result<Vec<(u64, HashedRecord)>> {
         let (files, rows): (Vec<_>, Vec<_>) =
             positions.iter().map(|&at| self.view.locate_line(at)).collect::<Result<_>>()?;
-        let lines = self.index.lines(client, &rows).await.map_err(|error| self.index.failed(error))?;
+        let lines =
+            self.index.lines(&frozen.sources, &frozen.lines, &rows).await.map_err(|error| self.index.failed(error))?;
         Ok(files.into_iter().zip(lines).collect())
     }
 
-    /// The ranges of lines or members. The batches of an order find them again without a decode.
-    pub(crate) async fn ranges(self: &Arc<Self>, client: &Client, positions: &[u32]) -> Result<Vec<HashedRecord>> {
+    /// See [`DatasetView::ranges`].
+    pub(in crate::client) async fn read_ranges(
+        self: &Arc<Self>,
+        frozen: &FrozenDirectories,
+        positions: &[u32],
+    ) -> Result<Vec<HashedRecord>> {
         if self.view.selection.of == SelectionKind::Lines {
-            let lines = self.lines(client, positions).await?;
-            self.index.copy_to_cache(client);
+            let lines = self.lines(frozen, positions).await?;
+            self.index.copy_to_cache(&frozen.sources);
             return Ok(lines.into_iter().map(|(_, line)| line).collect());
         }
-        let recent = &client.inner.orders.frozen.lines;
+        let recent = &frozen.lines;
         let key = |position: u32| (self.index.ino(), self.first_key | u64::from(position));
         let mut found: Vec<Option<HashedRecord>> =
             positions.iter().map(|&at| recent.lock().get(key(at)).copied()).collect();
         let missing: Vec<u32> =
             positions.iter().zip(&found).filter(|(_, it)| it.is_none()).map(|(at, _)| *at).collect();
-        let rows = self.rows(client, &missing).await?;
+        let rows = self.describe_rows(frozen, &missing).await?;
         for ((slot, position), row) in found.iter_mut().filter(|it| it.is_none()).zip(missing).zip(rows) {
             let range = row.record();
             recent.lock().insert(key(position), range);
@@ -270,10 +288,10 @@ impl DatasetView {
         Ok(found.into_iter().flatten().collect())
     }
 
-    /// The rows at these positions.
-    pub fn rows<'a>(
+    /// See [`DatasetView::rows`].
+    pub(in crate::client) fn describe_rows<'a>(
         self: &'a Arc<Self>,
-        client: &'a Client,
+        frozen: &'a FrozenDirectories,
         positions: &'a [u32],
     ) -> BoxFuture<'a, Result<Vec<ViewRow>>> {
         let of_part = |table: &Arc<FileTable>, number| ViewRow {
@@ -292,35 +310,35 @@ impl DatasetView {
         };
         Box::pin(async move {
             let rows = match self.view.selection.of {
-                SelectionKind::Lines => self.lines(client, positions).await?.into_iter().map(of_line).collect(),
-                _ => self.map_rows(client, positions, of_part, of_row).await?,
+                SelectionKind::Lines => self.lines(frozen, positions).await?.into_iter().map(of_line).collect(),
+                _ => self.map_rows(frozen, positions, of_part, of_row).await?,
             };
             if self.has_archives() {
-                self.index.copy_to_cache(client);
+                self.index.copy_to_cache(&frozen.sources);
             }
             Ok(rows)
         })
     }
 
-    /// Opens the whole files at these positions.
-    pub fn open_batch<'a>(
+    /// See [`DatasetView::open_batch`].
+    pub(in crate::client) fn open_files<'a>(
         self: &'a Arc<Self>,
-        client: &'a Client,
+        frozen: &'a FrozenDirectories,
         positions: &'a [u32],
     ) -> BoxFuture<'a, Result<BatchReader>> {
         Box::pin(async move {
             self.require_files()?;
             let of_part = |table: &Arc<FileTable>, number| FoundFile::Row(table.clone(), number);
-            let files = self.map_rows(client, positions, of_part, |row| self.batch_file(row).into()).await?;
-            self.index.copy_to_cache(client);
-            Ok(client.open_whole(files.into_iter().map(Ok)))
+            let files = self.map_rows(frozen, positions, of_part, |row| self.batch_file(row).into()).await?;
+            self.index.copy_to_cache(&frozen.sources);
+            Ok(frozen.sources.open_whole(files.into_iter().map(Ok)))
         })
     }
 
-    /// A listing of the files at these positions, and the position of each in that, for [`Client::announce_indices`].
-    pub fn part<'a>(
+    /// See [`DatasetView::part`].
+    pub(in crate::client) fn list_part<'a>(
         self: &'a Arc<Self>,
-        client: &'a Client,
+        frozen: &'a FrozenDirectories,
         order: Vec<u32>,
     ) -> BoxFuture<'a, Result<(DatasetListing, Vec<u32>)>> {
         Box::pin(async move {
@@ -331,7 +349,7 @@ impl DatasetView {
                 return Err(Error::new(ErrorKind::TooLarge, message));
             }
             let (positions, order) = blocking(move || Ok((Arc::<[u32]>::from(distinct(order.clone())), order))).await?;
-            let (rows, this) = (self.read_rows(client, &positions).await?, self.clone());
+            let (rows, this) = (self.read_rows(frozen, &positions).await?, self.clone());
             blocking(move || {
                 let listing = DatasetListing::of_frozen(
                     this.builder().finish_part(&rows, (this.view.inodes(), this.view.bytes))?,
@@ -347,11 +365,11 @@ impl DatasetView {
     }
 
     /// All rows of a view of files.
-    pub(super) async fn listing(self: &Arc<Self>, client: &Client) -> Result<DatasetListing> {
+    pub(super) async fn listing(self: &Arc<Self>, frozen: &FrozenDirectories) -> Result<DatasetListing> {
         let (mut builder, count) = (self.builder(), self.view.count);
         for start in (0..count).step_by(LISTED_AT_A_TIME as usize) {
             let positions: Vec<u32> = (start..count.min(start.saturating_add(LISTED_AT_A_TIME))).collect();
-            let rows = self.read_rows(client, &positions).await?;
+            let rows = self.read_rows(frozen, &positions).await?;
             builder = blocking(move || builder.add_rows(rows).map(|()| builder)).await?;
         }
         let summary = self.index.head.summary(self.directory.0);

@@ -1,10 +1,10 @@
 //! Tests of [`RecordPlanner`], whose records have their offset as content.
 
 use super::*;
-use crate::client::batch::file::BatchFile;
-use crate::client::orders::file_table::FileTable;
-use crate::client::orders::records::group_size::{PREFETCH_DEPTH_BYTES, PREFETCH_DEPTH_RECORDS};
-use crate::client::orders::records::part::EntryList;
+use crate::client::records::group_size::{PREFETCH_DEPTH_BYTES, PREFETCH_DEPTH_RECORDS};
+use crate::client::records::part::EntryList;
+use crate::client::tables::file::BatchFile;
+use crate::client::tables::file_table::FileTable;
 use crate::error::ErrorKind;
 use crate::ids::{FileKey, StripeId};
 use crate::layout::{Profile, Stripe, StripeShape};

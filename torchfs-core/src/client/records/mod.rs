@@ -4,6 +4,7 @@
 //! exactly, and `open_files` serves the readers that do not.
 
 mod demand;
+pub(super) mod entries;
 mod fetch;
 mod group;
 mod group_size;
@@ -15,17 +16,16 @@ mod part;
 mod planner;
 mod slots;
 
-pub(in crate::client) use group::{PrefetchedRecord, WeakRecord};
-pub(in crate::client) use open_files::ReadTurn;
+pub(super) use group::{PrefetchedRecord, WeakRecord};
+pub(super) use open_files::ReadTurn;
 pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
 
-use super::entries::OrderPlace;
 use crate::cache::{
     AdmissionPriority, Availability, BackoffLedger, BackoffReport, Cache, CachedFile, EpochReach, FileTrial,
     PrefetchBackoff, ReadBuffers, RecordRead,
 };
-use crate::client::batch::file::BatchFile;
+use crate::client::tables::file::BatchFile;
 use crate::content::RangeReader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
@@ -33,6 +33,7 @@ use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
 use crate::serial::SerialMutex;
 use demand::{Footprint, OrderDemand, OrderTable};
+use entries::OrderPlace;
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
 use group_size::{GroupSize, PREFETCH_DEPTH_BYTES, ReadVolume};
 use open_files::{RecentEntries, UnexpectedOpens};
@@ -62,7 +63,7 @@ const READS_PER_LOCK: usize = 256;
 
 /// The orders of a client whose entries wait in memory.
 #[derive(Debug)]
-pub(in crate::client) struct RecordOrders {
+pub(super) struct RecordOrders {
     /// Only announcing and withdrawing lock it for writing.
     registry: RwLock<OrderRegistry>,
     fetcher: RecordFetcher,
@@ -114,7 +115,7 @@ struct TakenEntry {
 
 /// What the orders have for a read.
 #[derive(Debug)]
-pub(in crate::client) enum ExpectedRead {
+pub(super) enum ExpectedRead {
     Prefetched(PrefetchedRecord),
     /// An order names it, but has not fetched it.
     Unfetched,

@@ -3,24 +3,21 @@
 //! It needs no lease. A location stays valid until that version of the file is deleted or compacted, and opening a live
 //! file always asks metadata.
 
-mod source;
-
-pub(in crate::client) use source::Scope;
+pub(in crate::client) mod source;
 
 use super::file_table::{FileTable, check_files};
 use super::kept::{TableUse, trim};
 use crate::blocking::blocking;
-use crate::client::Client;
 use crate::content::FileRange;
 use crate::credentials::UserCredentials;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::ids::FileKey;
 use crate::namespace::Namespace;
 use crate::policy::Dataset;
 use crate::security::TokenId;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use source::CatalogSource;
+use source::{CatalogSource, Scope};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,7 +28,7 @@ const UNREADABLE: u32 = u32::MAX;
 /// A table of files, and its dataset.
 #[derive(Debug)]
 pub(in crate::client) struct Catalog {
-    pub(super) table: Arc<FileTable>,
+    pub(in crate::client) table: Arc<FileTable>,
     /// `None` for the table of a [`DatasetListing`](super::file_listing::DatasetListing), which knows its own changes.
     source: Option<CatalogSource>,
     /// Another token may see other files in the same directories.
@@ -56,7 +53,7 @@ pub(in crate::client) enum Named {
 }
 
 impl Catalog {
-    fn new(table: Arc<FileTable>, source: Option<CatalogSource>, token: Option<TokenId>) -> Result<Arc<Catalog>> {
+    pub fn new(table: Arc<FileTable>, source: Option<CatalogSource>, token: Option<TokenId>) -> Result<Arc<Catalog>> {
         let (list, numbers) = (table.list(), 0..table.sorted().len() as u32);
         check_files(numbers.len())?;
         let (dataset, indices) = if list.repeated_key().is_none() && numbers.clone().all(|it| table.is_readable(it)) {
@@ -166,44 +163,16 @@ pub(in crate::client) struct Catalogs {
 }
 
 impl Catalogs {
-    /// Returns a catalog of all files in the scope that `reader` may read. Reuses an existing catalog if nothing has
-    /// changed.
-    ///
-    /// # Errors
-    /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
-    pub async fn get(&self, client: &Client, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
-        let before = self.known.lock().iter().rfind(|catalog| catalog.covers(&scope, reader)).cloned();
-        if let Some(before) = before
-            && before.is_current(client.namespace()).await
-        {
-            return Ok(before);
-        }
-        self.anew(client.namespace(), Some(client), scope, reader).await
-    }
-
-    /// Like [`Catalogs::get`], but always lists the files again. This also finds files that changed while their
-    /// directories did not. Only a `client` reads the indexes of snapshots.
-    ///
-    /// # Errors
-    /// See [`Catalogs::get`].
-    pub fn anew<'a>(
-        &'a self,
-        namespace: &'a Namespace,
-        client: Option<&'a Client>,
-        scope: Scope,
-        reader: &'a UserCredentials,
-    ) -> BoxFuture<'a, Result<Arc<Catalog>>> {
-        Box::pin(async move {
-            let token = namespace.token();
-            let (source, table) = match CatalogSource::list(namespace, client, scope.clone(), reader).await {
-                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Stale | ErrorKind::DataLoss) => {
-                    tracing::warn!("the files of an order are listed without an index: {error}");
-                    CatalogSource::list(namespace, None, scope, reader).await?
-                }
-                listed => listed?,
-            };
-            Ok(self.add(blocking(move || Catalog::new(table, Some(source), token)).await?))
-        })
+    /// The latest catalog that covers a scope, if nothing has changed since its listing.
+    pub async fn current(
+        &self,
+        namespace: &Namespace,
+        scope: &Scope,
+        reader: &UserCredentials,
+    ) -> Option<Arc<Catalog>> {
+        let latest = self.known.lock().iter().rfind(|catalog| catalog.covers(scope, reader)).cloned()?;
+        let is_current = latest.is_current(namespace).await;
+        is_current.then_some(latest)
     }
 
     /// The catalog of a table that is already there. Sends no request. It stays while an order needs it.
@@ -220,7 +189,7 @@ impl Catalogs {
     }
 
     /// Adds a catalog, and drops those that it covers, the unused ones of tables, and the oldest unused ones of scopes.
-    fn add(&self, catalog: Arc<Catalog>) -> Arc<Catalog> {
+    pub fn add(&self, catalog: Arc<Catalog>) -> Arc<Catalog> {
         let mut known = self.known.lock();
         known.retain(|before| match &before.source {
             None => {

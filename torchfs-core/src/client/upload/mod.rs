@@ -9,7 +9,8 @@ mod writer;
 pub use writer::UploadWriter;
 
 use super::bulk::{StreamRoom, StripeSender};
-use super::pending_saves::SaveTarget;
+use super::paths::is_directory;
+use super::writing::pending_saves::SaveTarget;
 use crate::AsPath;
 use crate::client::{Client, LinkHandling, PublishOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
@@ -50,7 +51,7 @@ pub struct UploadOptions {
     pub mode: u32,
     /// Whether the commit makes missing directories. Default: no.
     pub makes_parents: bool,
-    /// Default: links are followed. An append always follows them, and so does a cluster below format level 11.
+    /// Default: links are followed. An append always follows them.
     pub links: LinkHandling,
 }
 
@@ -147,11 +148,7 @@ impl Client {
     /// The name that gets the content.
     async fn resolve_target(&self, path: &[u8], options: UploadOptions) -> Result<Resolved> {
         let is_replaced = options.links == LinkHandling::Replace && options.existing != ExistingFile::Append;
-        if is_replaced && self.namespace().can_publish().await? {
-            self.namespace().resolve_no_follow(path).await
-        } else {
-            self.namespace().resolve(path).await
-        }
+        if is_replaced { self.namespace().resolve_no_follow(path).await } else { self.namespace().resolve(path).await }
     }
 
     fn begin_upload<'a>(&'a self, path: &'a [u8], options: UploadOptions) -> BoxFuture<'a, Result<Upload>> {
@@ -208,10 +205,6 @@ impl Client {
 
 fn name_taken() -> Error {
     Error::new(ErrorKind::Exists, "the name is taken")
-}
-
-pub(in crate::client) fn is_directory() -> Error {
-    Error::new(ErrorKind::IsDirectory, "this is a directory")
 }
 
 /// The directory and the name of a file.

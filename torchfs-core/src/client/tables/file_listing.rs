@@ -7,7 +7,7 @@
 use super::file_table::{FileTable, FileTableBuilder};
 use super::kept::{LastRead, TableUse, trim};
 use crate::blocking::blocking;
-use crate::client::batch::found::FoundFile;
+use crate::client::tables::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::{ChangeObserver, ChangedObject, FileKind};
@@ -35,7 +35,7 @@ const RELISTING_PAUSE_FACTOR: u32 = 4;
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct DatasetListing {
-    pub(super) table: Arc<FileTable>,
+    pub(in crate::client) table: Arc<FileTable>,
     changes: Arc<ListingChanges>,
     began: Instant,
 }
@@ -74,7 +74,7 @@ impl ChangeObserver for ListingChanges {
 }
 
 impl DatasetListing {
-    pub(super) async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
+    pub(in crate::client) async fn list(namespace: &Namespace, root: &[u8]) -> Result<DatasetListing> {
         // Earlier changes must not count as changes of this listing.
         namespace.resolve_observed(root).await?;
         let changes = ListingChanges::none();
@@ -101,7 +101,7 @@ impl DatasetListing {
     }
 
     /// A listing that learns of no changes, as for files of a snapshot.
-    pub(super) fn of_frozen(table: impl Into<Arc<FileTable>>) -> DatasetListing {
+    pub(in crate::client) fn of_frozen(table: impl Into<Arc<FileTable>>) -> DatasetListing {
         let changes = ListingChanges::none();
         DatasetListing { table: table.into(), changes, began: Instant::now() }
     }

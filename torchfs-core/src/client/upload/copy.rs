@@ -3,10 +3,11 @@
 //! Its commit brings the records of all their stripes, whose hashes prove that a token with a scope may use them.
 //! Metadata refuses extents in a stripe that no file uses any more. The copy then stores these bytes anew.
 
-use super::{Upload, UploadOptions, is_directory};
+use super::{Upload, UploadOptions};
 use crate::AsPath;
+use crate::client::bulk::WrittenContent;
 use crate::client::lazy::FillPace;
-use crate::client::writing::bulk::WrittenContent;
+use crate::client::paths::is_directory;
 use crate::client::{Client, SharedCopy};
 use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};

@@ -2,9 +2,9 @@
 //! file is a range.
 
 use super::demand::OrderTable;
-use crate::client::batch::file::BatchFile;
-use crate::client::orders::entries::AnnouncedOrder;
-use crate::client::orders::file_table::FileTable;
+use crate::client::records::entries::AnnouncedOrder;
+use crate::client::tables::file::BatchFile;
+use crate::client::tables::file_table::FileTable;
 use crate::content::{RecordSite, STORED_GAP_BYTES_MAX};
 use crate::ids::FileKey;
 use crate::integrity::FileHash;

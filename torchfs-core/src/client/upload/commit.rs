@@ -1,7 +1,8 @@
 //! Commits uploads: small ones share stripes, and new names share requests to metadata.
 
-use super::{ExistingFile, Upload, UploadOptions, is_directory, name_taken, split_path};
-use crate::client::writing::bulk::{EntryCreation, NameOccupant, create_entries};
+use super::{ExistingFile, Upload, UploadOptions, name_taken, split_path};
+use crate::client::bulk::{EntryCreation, NameOccupant, create_entries};
+use crate::client::paths::is_directory;
 use crate::client::writing::small_writes::{SmallContent, write_group};
 use crate::client::{Client, LinkHandling, PublishCondition, PublishOptions, ReceiptState};
 use crate::error::{Context, Error, ErrorKind, Result};

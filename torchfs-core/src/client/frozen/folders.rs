@@ -1,11 +1,10 @@
 //! [`IndexedFolders`]: the directories of an order of paths that the indexes of snapshots describe. Their files fill a table in
 //! place of a listing, and then answer the lookups and opens of its readers.
 
-use super::DatasetView;
 use super::view::LISTED_AT_A_TIME;
+use super::{DatasetView, FrozenDirectories};
 use crate::blocking::blocking;
-use crate::client::Client;
-use crate::client::orders::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
+use crate::client::tables::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
 use crate::credentials::UserCredentials;
 use crate::error::Result;
 use crate::ids::InodeId;
@@ -22,8 +21,8 @@ use std::sync::Arc;
 const TREES_MAX: usize = 1024;
 
 /// Collects directories for one user.
-pub(in crate::client::orders) struct IndexedFolders<'a> {
-    client: &'a Client,
+pub(in crate::client) struct IndexedFolders<'a> {
+    frozen: &'a FrozenDirectories,
     reader: &'a UserCredentials,
     trees: Vec<IndexedTree>,
     /// The prefixes that were examined, and whether one below them may have an index.
@@ -32,7 +31,7 @@ pub(in crate::client::orders) struct IndexedFolders<'a> {
 
 /// Some directories below one of a snapshot.
 #[derive(Debug)]
-pub(in crate::client::orders) struct IndexedTree {
+pub(in crate::client) struct IndexedTree {
     pub root: Attr,
     token: Option<TokenId>,
     view: Arc<DatasetView>,
@@ -48,8 +47,8 @@ pub(in crate::client::orders) struct IndexedTree {
 }
 
 impl<'a> IndexedFolders<'a> {
-    pub fn new(client: &'a Client, reader: &'a UserCredentials) -> Self {
-        IndexedFolders { client, reader, trees: Vec::new(), examined: FxHashMap::default() }
+    pub fn new(frozen: &'a FrozenDirectories, reader: &'a UserCredentials) -> Self {
+        IndexedFolders { frozen, reader, trees: Vec::new(), examined: FxHashMap::default() }
     }
 
     /// Takes a directory if an index that is open has it. Only metadata knows where its links lead.
@@ -89,13 +88,15 @@ impl<'a> IndexedFolders<'a> {
 
     /// Returns `false` for a snapshot without an index that this user may use.
     async fn open(&mut self, prefix: &[u8]) -> Result<bool> {
-        let (client, token) = (self.client, self.client.namespace().token());
-        let root = client.namespace().find(self.reader, prefix).await?;
+        let frozen = self.frozen;
+        let token = frozen.sources.namespace().token();
+        let root = frozen.sources.namespace().find(self.reader, prefix).await?;
         if root.is_frozen()
             && self.trees.len() < TREES_MAX
-            && let Some(directory) = client.open_frozen(prefix, None).await?.filter(|it| it.ino == root.ino)
+            && let Some(directory) = frozen.open(prefix, None).await?.filter(|it| it.ino == root.ino)
             && let Some(view) = directory.view(Selection { of: SelectionKind::Files, suffixes: None }).await?
-            && let Some(attributes) = view.index.attributes(client).await?.filter(|it| it.is_open_to(self.reader))
+            && let Some(attributes) =
+                view.index.attributes(&frozen.sources).await?.filter(|it| it.is_open_to(self.reader))
         {
             let directories = view.view.directories.clone().map(|at| (view.view.directory(at).1, at)).collect();
             let (wanted, table, files, blocks) = Default::default();
@@ -108,12 +109,12 @@ impl<'a> IndexedFolders<'a> {
     /// Adds the files to a table of paths from the root. The trees answer for them while they exist.
     pub async fn finish(mut self, mut builder: FileTableBuilder) -> Result<(Arc<FileTable>, Vec<Arc<IndexedTree>>)> {
         for tree in &mut self.trees {
-            builder = tree.read(self.client, builder).await?;
+            builder = tree.read(self.frozen, builder).await?;
         }
         let table = Arc::new(blocking(move || Ok(builder.finish())).await?);
         let trees: Vec<_> =
             self.trees.into_iter().map(|it| Arc::new(IndexedTree { table: table.clone(), ..it })).collect();
-        trees.iter().for_each(|tree| self.client.namespace().add_indexed(Arc::<IndexedTree>::downgrade(tree)));
+        trees.iter().for_each(|tree| self.frozen.sources.namespace().add_indexed(Arc::<IndexedTree>::downgrade(tree)));
         Ok((table, trees))
     }
 }
@@ -123,12 +124,12 @@ impl IndexedTree {
         &self.view.directory.1
     }
 
-    async fn read(&mut self, client: &Client, mut builder: FileTableBuilder) -> Result<FileTableBuilder> {
+    async fn read(&mut self, frozen: &FrozenDirectories, mut builder: FileTableBuilder) -> Result<FileTableBuilder> {
         let runs = self.view.view.positions_in(|directory| self.wanted.contains(&directory));
         check_files(builder.count() + runs.iter().map(ExactSizeIterator::len).sum::<usize>())?;
         self.files = (builder.count() as u32, runs.into_iter().flatten().collect());
         for positions in self.files.1.chunks(LISTED_AT_A_TIME as usize) {
-            let (mut rows, prefix) = (self.view.read_rows(client, positions).await?, self.prefix().to_vec());
+            let (mut rows, prefix) = (self.view.read_rows(frozen, positions).await?, self.prefix().to_vec());
             let add = move || {
                 rows.iter_mut().for_each(|row| row.path = [&prefix[..], &row.path].concat());
                 builder.add_rows(rows).map(|()| builder)
@@ -139,7 +140,7 @@ impl IndexedTree {
             blocks.dedup();
             let ranges: Vec<_> = blocks.iter().map(|&block| self.attributes.block_range(block)).collect();
             // A slice would keep the rows between the blocks in memory.
-            let read = self.view.index.read(client, &ranges).await?;
+            let read = self.view.index.read(&frozen.sources, &ranges).await?;
             self.blocks.extend(blocks.into_iter().zip(read.iter().map(|bytes| Bytes::copy_from_slice(bytes))));
         }
         Ok(builder)

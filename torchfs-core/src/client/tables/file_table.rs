@@ -6,7 +6,7 @@
 
 mod indexed;
 
-use crate::client::batch::file::BatchFile;
+use crate::client::tables::file::BatchFile;
 use crate::content::{FileRange, ListedStripes, Location, RecordSite};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
@@ -85,7 +85,7 @@ struct TableDirectory {
 
 /// Collects the pages of a tree, parents first.
 #[derive(Debug)]
-pub(super) struct FileTableBuilder {
+pub(in crate::client) struct FileTableBuilder {
     table: FileTable,
     files: Vec<DataFile>,
     reader: UserCredentials,
@@ -398,7 +398,7 @@ impl FileTable {
     }
 }
 
-pub(super) fn check_files(files: usize) -> Result<()> {
+pub(in crate::client) fn check_files(files: usize) -> Result<()> {
     if files <= ENTRIES_MAX {
         return Ok(());
     }
@@ -406,6 +406,6 @@ pub(super) fn check_files(files: usize) -> Result<()> {
     Err(Error::new(ErrorKind::TooLarge, message))
 }
 
-pub(super) fn prefix_of(directory: &[u8]) -> Vec<u8> {
+pub(in crate::client) fn prefix_of(directory: &[u8]) -> Vec<u8> {
     if directory.is_empty() { Vec::new() } else { [directory, b"/"].concat() }
 }
