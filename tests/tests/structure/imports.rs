@@ -16,7 +16,9 @@ impl ImportGraph {
             files.iter().filter_map(|(path, text)| Some((module_of(path)?, without_tests(text)))).collect();
         let uses = code.iter().map(|(module, code)| (module.clone(), used_paths(code))).collect();
         let imports = code.iter().map(|(module, code)| {
-            let targets = paths_in(code).into_iter().filter_map(|path| resolve(&uses, module, &path));
+            // A visibility names a module, but imports nothing.
+            let code = code.replace("pub(in crate::", "pub(in ");
+            let targets = paths_in(&code).into_iter().filter_map(|path| resolve(&uses, module, &path));
             (module.clone(), targets.filter(|target| target != module).collect())
         });
         ImportGraph(imports.collect())
@@ -26,6 +28,23 @@ impl ImportGraph {
     /// allowed.
     pub fn cycles(&self) -> Vec<Vec<String>> {
         self.cycles_among(self.0.keys().collect())
+    }
+
+    /// The imports between the submodules of `parent` that run upwards. `layers` names them from the bottom, with `self`
+    /// for the items of `parent`. All others lie on top. `parent` itself may import from each.
+    pub fn upward_imports(&self, parent: &[&str], layers: &[&str]) -> Vec<String> {
+        let layer_of = |module: &ModulePath| {
+            let name = module.get(parent.len()).map_or("self", String::as_str);
+            let layer = layers.iter().position(|layer| *layer == name).unwrap_or(layers.len());
+            (module.get(..parent.len())? == parent).then_some(layer)
+        };
+        let mut upward = Vec::new();
+        for (module, targets) in self.0.iter().filter(|(module, _)| module.len() > parent.len()) {
+            let Some(own) = layer_of(module) else { continue };
+            let above = targets.iter().filter(|target| layer_of(target).is_some_and(|layer| layer > own));
+            upward.extend(above.map(|target| format!("{} imports {}", module.join("::"), target.join("::"))));
+        }
+        upward
     }
 
     fn cycles_among(&self, mut modules: BTreeSet<&ModulePath>) -> Vec<Vec<String>> {
@@ -156,4 +175,19 @@ fn whole_cycles_are_found_unless_they_pass_a_parent() {
     let (parent, first) = (("p", "use x::X;\nuse y::Y;"), ("p/x", "use super::{P, Y};"));
     assert!(cycles(&[parent, first, ("p/y", "use super::P;")]).is_empty());
     assert_eq!(cycles(&[parent, first, ("p/y", "use super::{P, x::X};")]), [["c::p::x", "c::p::y"]]);
+}
+
+#[test]
+fn imports_from_higher_layers_and_from_the_parent_are_found() {
+    let upward = |code: &str| {
+        let files = [("p/mod", "use top::T;"), ("p/low/x", code), ("p/mid", "use super::{P, low::x::X};")];
+        let others = [("lib", "pub use p::P;"), ("p/low/mod", ""), ("p/top", "use super::mid::M;")];
+        let file = |(name, code)| (format!("c/src/{name}.rs"), format!("//! A module.\n{code}\n"));
+        let graph = ImportGraph::new(&files.into_iter().chain(others).map(file).collect());
+        graph.upward_imports(&["c", "p"], &["low", "self", "mid"])
+    };
+    assert!(upward("pub(in crate::p) struct X;").is_empty());
+    assert_eq!(upward("use crate::P;"), ["c::p::low::x imports c::p"]);
+    assert_eq!(upward("use crate::p::mid::M;"), ["c::p::low::x imports c::p::mid"]);
+    assert_eq!(upward("use crate::p::top::T;"), ["c::p::low::x imports c::p::top"]);
 }

@@ -158,6 +158,21 @@ fn modules_do_not_import_each_other() {
     assert!(cycles.is_empty(), "move what the modules of a group need into a module below them: {cycles:#?}");
 }
 
+/// The layers are those of ARCHITECTURE.md. The single files of `client/` lie on top.
+#[test]
+fn the_imports_of_the_client_have_one_direction() {
+    let parts = ["writing", "recovery", "tables", "records", "batch", "frozen", "orders"];
+    let methods = ["bulk", "files", "write_back", "reading", "paths", "lazy", "publishing", "separation", "upload"];
+    let layers = [&parts[..], &["self"], &methods].concat();
+    let upward = ImportGraph::new(&rust_files()).upward_imports(&["torchfs-core", "client"], &layers);
+    assert!(upward.is_empty(), "pass the parts that a module needs, or move them below it: {upward:#?}");
+
+    for entry in std::fs::read_dir(root().join("torchfs-core/src/client")).expect("lists").flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        assert!(!entry.path().is_dir() || name == "test" || layers.contains(&name.as_str()), "give {name}/ a layer");
+    }
+}
+
 /// Front ends use the session of their client. The store below it and a second session know neither the client's locks
 /// nor its queued changes.
 #[test]
