@@ -1,5 +1,8 @@
-//! [`IndexedFolders`]: the directories of an order of paths that the indexes of snapshots describe. Their files fill a table in
-//! place of a listing, and then answer the lookups and opens of its readers.
+//! [`IndexedFolders`]: takes the directories of an order from the indexes of snapshots, instead of listing them.
+//!
+//! The rows of those directories are copied into the order's [`FileTable`]. Each [`IndexedTree`] is then registered
+//! with the namespace, which serves lookups, attributes and opens of these files from it, without a request to
+//! metadata.
 
 use super::view::LISTED_AT_A_TIME;
 use super::{DatasetView, FrozenDirectories};

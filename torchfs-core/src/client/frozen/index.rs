@@ -1,4 +1,8 @@
-//! [`OpenIndex`]: the index of a snapshot, with its head in memory. Its blocks come from the disk cache, or from storage.
+//! [`OpenIndex`]: reads the index file of a snapshot, whose format is in docs/internals/index-format.md.
+//!
+//! Opening reads only the trailer and the head, which stays in memory. Blocks of rows are read on demand, and adjacent
+//! reads are coalesced. The file is copied to the disk cache in the background if it is small enough, because a
+//! shuffled epoch would otherwise need a second read from storage for each sample.
 
 use crate::blocking::blocking;
 use crate::cache::ByteSource;

@@ -1,7 +1,9 @@
-//! [`FrozenDirectory`]: a dataset in a snapshot. It never changes, so its readers need no lease and no watch.
+//! [`FrozenDirectory`]: a dataset in a snapshot. It is immutable, so its listing and index are cached without a lease
+//! or invalidations, and shared by all readers of a client.
 //!
-//! A reader that names the inode of the directory is *bound* to it. It always gets the files of that snapshot, and learns
-//! within [`CHECK_INTERVAL`] that the path has stopped leading there. All other readers get what the path means now.
+//! Only the meaning of its path can change, when the snapshot is removed or replaced. A reader that names the inode of
+//! the directory is *bound* to it: it never gets the files of another snapshot, and fails with `Stale` once the path
+//! leads elsewhere. That is checked every [`CHECK_INTERVAL`]. For other readers, the path is resolved each time.
 
 mod folders;
 mod index;

@@ -1,6 +1,9 @@
-//! [`DatasetView`]: a dataset that is read by the positions of its samples in an index. Its memory does not grow with them.
+//! [`DatasetView`]: random access by position to the files, archive members or lines in a snapshot's index.
 //!
-//! Each part of an order becomes a small listing, in which the batches of that part find their files again.
+//! Rows are decoded from the index on demand, so memory does not grow with the dataset. A long order is announced in
+//! parts. Each part of an order of files becomes a small [`FileTable`], in which its batches find their rows again
+//! without decoding them. If the index is replaced, the view continues in the new one, provided that it has the same
+//! rows.
 
 use super::FrozenDirectories;
 use super::index::OpenIndex;

@@ -1,4 +1,8 @@
-//! Lists the files of a [`Scope`] into a [`Catalog`], from metadata or from the indexes of snapshots.
+//! Builds the [`Catalog`] of a [`Scope`]: a whole tree, or a set of single directories.
+//!
+//! Each directory is listed once with the locations of its files, instead of one lookup for each entry of an order. A
+//! directory in a snapshot comes from the snapshot's index, if there is one. If that index is damaged or deleted, the
+//! scope is listed from metadata. A catalog that is still valid is reused.
 
 use super::Orders;
 use crate::blocking::blocking;

@@ -1,4 +1,7 @@
-//! [`ClusterSource`]: prefetches files from the cluster, a batch with few requests per storage node.
+//! [`ClusterSource`]: the back end of the disk cache's prefetcher, which reads the files of a batch from the cluster.
+//!
+//! Small files are located by their catalog and fetched together, with few requests to each storage node. Large files
+//! are streamed in parts, a few at a time. A failed prefetch is no error: the reader then fetches the file itself.
 
 use crate::cache::{BatchSource, PendingFetch};
 use crate::cache_group::ReadIntent;

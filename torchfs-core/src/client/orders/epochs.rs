@@ -1,6 +1,11 @@
-//! Announces the read order of an epoch: [`EpochOrder`], [`Client::announce`](crate::Client::announce).
+//! [`EpochOrder`]: the public API that announces an epoch of whole files, by paths or by indices into a sorted
+//! directory.
 //!
-//! Orders only affect speed. Files that an order does not contain, or lists wrongly, are still read correctly.
+//! An announcement gets a [`Catalog`] of the directories concerned, and resolves this rank's entries against it.
+//! Entries without a file are skipped and counted. An order without a name goes straight to the disk cache, and
+//! [`routing`](super::routing) decides for a named one.
+//!
+//! Orders only affect speed. Files that an order omits, or lists wrongly, are still read correctly.
 
 use super::Orders;
 use crate::blocking::blocking;

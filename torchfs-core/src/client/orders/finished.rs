@@ -1,5 +1,7 @@
-//! [`OrderOwner`]: keeps the orders of a dataset after their readers have ended. A finished order fetches nothing, but the
-//! cache still knows that its files are in use. So a validation does not evict the files of the training.
+//! [`OrderOwner`]: keeps the orders of a dataset registered between two passes, until the dataset is dropped.
+//!
+//! A finished order fetches nothing, but still tells the cache that its files are in use. So a validation pass does not
+//! evict the training data. The dataset's next reader reuses the name of the finished order.
 
 use super::routing::forget_named;
 use crate::client::batch::SourcesGuard;

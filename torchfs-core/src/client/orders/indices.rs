@@ -1,4 +1,6 @@
-//! Lists the files of a dataset, and announces orders of indices into that [`DatasetListing`].
+//! Orders whose entries are positions in one or more [`DatasetListing`]s, each with an optional byte range.
+//!
+//! A sampler already produces such indices. So a dataset is listed once, and no epoch sends or resolves a path.
 
 use super::Orders;
 use crate::blocking::blocking;

@@ -1,10 +1,18 @@
-//! What a client fetches before it is read: announced `epochs`, `warm`ed files, and `pins`.
+//! Prefetching: everything that a client fetches before it is read.
 //!
-//! Each lists its files into a `file_table`. An order names them by paths, by `indices` into a `file_listing`, or with
-//! `ranges`, and `routing` chooses where they wait. Most wait in memory, as `records`. For the others, a `catalog` makes the
-//! table the dataset of the cache: the policies in [`crate::policy`] decide what to fetch and evict, and the cache's
-//! prefetcher gets the bytes from `cluster_source`.
-//! A dataset in a snapshot is `frozen`, and may have an index in place of a listing.
+//! A data loader *announces* its *order*: the sequence in which it will read its samples in an epoch. An order only
+//! affects speed, so a wrong one never gives wrong bytes. An announcement has three steps:
+//!
+//! 1. The files are listed in bulk into [`tables`](super::tables), which have their versions and locations. For a
+//!    snapshot, [`frozen`](super::frozen) reads them from its index instead.
+//! 2. The entries are resolved against a table. They are paths ([`epochs`]), positions in a listing ([`indices`]), or
+//!    byte ranges ([`ranges`]).
+//! 3. [`routing`] chooses a prefetcher. [`records`](super::records) keeps a window of small samples in memory, just ahead
+//!    of the reader. Large or repeated files go to the disk cache, as a *catalog*. There, the policies of
+//!    [`crate::policy`] decide what to fetch and evict, and [`cluster_source`] supplies the bytes.
+//!
+//! [`warm`] and [`pins`] fill the disk cache from a catalog too, without a reader. docs/internals/cache.md has the
+//! reasons.
 
 mod catalog_listing;
 mod cluster_source;

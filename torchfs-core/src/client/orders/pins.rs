@@ -1,8 +1,8 @@
-//! Pins: paths whose files stay in the cache until they are unpinned. See [`Client::pin`](crate::Client::pin).
+//! Pins: paths whose files stay in the disk cache until they are unpinned.
 //!
-//! A pin covers a path: the file at it, or all regular files below the directory, including new ones. Pinned paths are
-//! listed again every few seconds, and missing files are fetched. Pinning never makes an old version of a file
-//! readable.
+//! A pin covers the file at its path, or all regular files below that directory, including future ones. Only the paths
+//! are stored, in the cache directory. A background task checks them every few seconds, lists those that have changed,
+//! protects their files from eviction, and fetches missing ones. A pin never makes an old version of a file readable.
 
 use super::warm::{FileListing, list};
 use crate::blocking::blocking;

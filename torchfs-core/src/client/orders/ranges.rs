@@ -1,4 +1,8 @@
-//! Orders of byte ranges that name their files by path: [`RecordOrder`].
+//! Announces a [`RecordOrder`]: byte ranges of large files, such as tar members or lines, with their files given by
+//! path.
+//!
+//! Such an order has few files and many entries. So its paths are resolved one by one into a small [`FileTable`],
+//! instead of listing their directories.
 
 use super::Orders;
 use crate::blocking::blocking;

@@ -1,7 +1,8 @@
-//! Chooses where the entries of a named order wait for their reader, by what the order is and never by how it names them.
+//! Chooses the prefetcher for a named order, by the sizes and repeats of its entries.
 //!
-//! Ranges, and small files that are read once, wait in memory. Other files go to the timelines of the cache, which know the
-//! next use of each (docs/internals/cache.md).
+//! Byte ranges, and small files that are read once, are prefetched into memory ([`records`](crate::client::records)).
+//! Orders with many large or repeated files go to a *timeline* of the disk cache, which knows the next use of each file
+//! and evicts by it. "Where an order waits" in docs/internals/cache.md has all rules.
 
 use super::Orders;
 use crate::blocking::blocking;

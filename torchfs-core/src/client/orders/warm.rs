@@ -1,4 +1,8 @@
-//! Warming: [`Client::warm`](crate::Client::warm) fetches files into the cache before they are read.
+//! Warming: fills the disk cache with a tree, or with the files of an order, before any reader starts.
+//!
+//! This module lists the files in their current versions, and passes them to the cache's prefetcher, where announced
+//! orders take precedence. In a cache group, a second task also loads them into the caches of the nodes that own their
+//! shards.
 
 use super::Orders;
 use super::catalog_listing::list_catalog;

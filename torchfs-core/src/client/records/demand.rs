@@ -1,4 +1,8 @@
-//! [`OrderDemand`]: which files the orders of a client still need. It decides what the disk cache keeps.
+//! [`OrderDemand`]: gives the disk cache an admission priority for each file, derived from the announced orders.
+//!
+//! A file that an order has yet to fetch ranks highest, and a bitmap for each table tracks those. Other files of a
+//! dataset in use come next, and rank lower if its prefetches go unread. Files of no such dataset, and those that a
+//! whole epoch has skipped, are replaced first. "Admission" in docs/internals/cache.md has the reasons.
 
 use crate::cache::{AdmissionPriority, DatasetDemand, PrefetchBackoff};
 use crate::client::tables::file_table::FileTable;

@@ -1,4 +1,7 @@
-//! What orders of files and of records share: their paths, the entries of a rank, and the result of an announcement.
+//! The types that all kinds of orders share: a compact [`PathList`], the reader and epoch of an announcement
+//! ([`OrderPlace`]), and its result ([`AnnouncedOrder`]).
+//!
+//! It also divides an order among ranks, round-robin and with padding, as PyTorch's `DistributedSampler` does.
 
 use crate::AsPath;
 use crate::error::{Error, ErrorKind, Result};

@@ -1,5 +1,8 @@
-//! [`RecordFetcher`]: fetches groups of entries into memory, with one task for each group. Each entry is ready when its own
-//! bytes have arrived.
+//! [`RecordFetcher`]: reserves the memory of a group of records, and fetches it in one task.
+//!
+//! The task reads through the disk cache if there is one, and requests all missing ranges together. Each record becomes
+//! readable when its own bytes arrive, so no reader waits for the slowest request of its group. A failed record stays
+//! empty. Its reader then fetches it itself, and gets any error.
 
 use super::demand::OrderDemand;
 use super::group::{FetchMemory, GroupContents, RecordGroup};

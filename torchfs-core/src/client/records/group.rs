@@ -1,6 +1,9 @@
-//! [`RecordGroup`]: entries that are fetched together, as flat arrays. A [`PrefetchedRecord`] is a row number in them.
+//! [`RecordGroup`]: the shared buffer of records that are fetched together. A [`PrefetchedRecord`] is a
+//! reference-counted handle to one of its rows.
 //!
-//! The memory of a group is free when no record refers to it any more. Its tallies stay while files are open.
+//! The fetch task fills each row once, and wakes the readers that wait. Dropping the last handle cancels the task and
+//! frees the memory. Each row also counts its fetched and read bytes for the back-off. An open file keeps only those
+//! counters alive, through a [`WeakRecord`].
 
 use crate::cache::{ReadTally, RecordMemory};
 use crate::waits::ReadPriority;

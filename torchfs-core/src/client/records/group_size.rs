@@ -1,6 +1,7 @@
-//! [`GroupSize`]: how many records are fetched together, and how far ahead of their reader.
+//! [`GroupSize`]: computes the size of a group, the prefetch depth and the coalescing distance of an order.
 //!
-//! All storage nodes share a group, and a request costs more than its bytes. So a group grows with the cluster.
+//! A group is spread over all storage nodes, and small requests are dominated by their overhead. So the size grows with
+//! the number of nodes. Like a slow start, it grows only as the reader consumes records, and within the order's memory.
 
 /// What a group has for each node.
 const NODE_BYTES: u64 = 1 << 20;

@@ -1,7 +1,16 @@
-//! [`RecordOrders`]: the orders whose next entries wait in memory. An entry, or *record*, is any range of any file.
+//! [`RecordOrders`]: the in-memory prefetcher. A *record* is one entry of an order: a whole file, or a byte range of
+//! one.
 //!
-//! Each order has its own lock. Reads start its next fetches; there is no task between them. Batches name their entries
-//! exactly, and `open_files` serves the readers that do not.
+//! Each named order has a sliding window of records ahead of its reader, within its share of the memory:
+//!
+//! 1. [`planner`] tracks the reader's position, and selects the next *group*: the records that are fetched together.
+//! 2. [`fetch`] reads the group in one task, through the disk cache if there is one.
+//! 3. A read is matched by file version, offset and length, and takes its bytes from the [`group`]. That advances the
+//!    window, so reads start the next fetches, and there is no scheduling task.
+//!
+//! Each order has its own lock. If several orders contain a read, it counts for the one that expects it soonest. An
+//! order backs off if its prefetched bytes go unread. Batches name their records exactly, and [`open_files`] matches
+//! the reads of a mount, which do not.
 
 mod demand;
 pub(super) mod entries;

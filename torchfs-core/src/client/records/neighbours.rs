@@ -1,6 +1,8 @@
-//! [`StoredSequence`]: the unoffered places of an order, sorted by where their records are stored.
+//! [`StoredSequence`]: the upcoming records of an order, sorted by their location in storage.
 //!
-//! It is one array, which takes in new places from time to time. Its user knows which of them are still unoffered.
+//! The planner finds physically adjacent records in it, to coalesce their reads. New records are buffered, and merged
+//! into the sorted array in bulk. Deletion is lazy: the planner marks the records that it takes, and the next merge
+//! drops them.
 
 use crate::content::RecordSite;
 

@@ -1,6 +1,8 @@
-//! Follows readers that open files, as on a mount. A whole file counts when it is opened, and a range at its first read.
+//! Matches the opens and reads of a file interface, such as a mount, with the records of the orders.
 //!
-//! Such a reader takes an entry in several reads, or opens it again. So the latest entries of each order stay in memory.
+//! A whole file counts as read when it is opened, and a range at the first read that overlaps it. The kernel splits and
+//! widens reads, and decoders reopen files, so the most recent records of each order stay in memory. After many
+//! unexpected opens in a row, an order searches for its reader further ahead.
 
 use super::group::PrefetchedRecord;
 use super::part::RecordKey;

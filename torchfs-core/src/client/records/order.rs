@@ -1,4 +1,5 @@
-//! [`RecordOrder`]: the byte ranges that a reader will read in an epoch.
+//! [`RecordOrder`]: the public type for an epoch of byte ranges: a list of paths, and a file index, offset and length
+//! for each sample.
 
 use crate::client::records::entries::{OrderPlace, PathList, check_rank, rank_share};
 use crate::error::{Error, ErrorKind, Result};

@@ -1,5 +1,7 @@
-//! Joins the records of a group that have mostly the same bytes, such as the header of a file or frames of one video clip.
-//! Their bytes then take memory, and count as fetched, only once.
+//! Merges the records of a group that overlap by at least half, such as a file's header or the frames of one video
+//! clip.
+//!
+//! The shared bytes are then fetched, held in memory and counted only once.
 
 use super::part::RecordKey;
 use std::ops::Range;

@@ -1,5 +1,7 @@
-//! [`OrderPart`]: an epoch, or a part of one. Its [`EntryList`] has ranges of the files of any number of tables, and a whole
-//! file is a range.
+//! [`OrderPart`]: the resolved entries of one announcement, which is an epoch or a consecutive part of one.
+//!
+//! [`EntryList`] stores them as columns that refer to rows of [`FileTable`]s. The columns for offsets, lengths and
+//! hashes are filled only if entries need them, so an order of whole files takes four bytes for each entry.
 
 use super::demand::OrderTable;
 use crate::client::records::entries::AnnouncedOrder;

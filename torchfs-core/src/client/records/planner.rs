@@ -1,11 +1,12 @@
-//! [`RecordPlanner`]: chooses the records of one name that wait in memory. Bookkeeping only: no I/O, no clock.
+//! [`RecordPlanner`]: decides which records of one order to fetch next. It does no I/O and reads no clock.
 //!
-//! An [`OrderFollower`] knows where the reader is. Only the places near the reader are indexed for it, so the cost does
-//! not depend on the length of an order.
+//! A *place* is the position of an entry in all announced epochs of the order. An [`OrderFollower`] infers the reader's
+//! place from its reads. Only a window of places around the reader is indexed, so the cost of a read does not depend on
+//! the length of the order.
 //!
-//! Records are fetched in their order, up to the *prefetch depth* ahead of the reader. Each takes along its *run*: the
-//! records that are stored next to it and are needed within the *coalescing distance*. So a reader that shuffles within
-//! a window gets whole shards.
+//! Records are fetched in their order, up to the *prefetch depth* ahead of the reader. Each is coalesced with its
+//! *run*: the records that are stored next to it and are needed within the *coalescing distance*. So a reader that
+//! shuffles within a window gets large sequential reads.
 
 use super::group_size::{GroupSize, ReadVolume};
 use super::neighbours::StoredSequence;

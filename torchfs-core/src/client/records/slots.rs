@@ -1,4 +1,8 @@
-//! [`RecordSlots`]: the places of an order near its reader, as one array. A hash table of their numbers finds a record.
+//! [`RecordSlots`]: the sliding window of an order: a ring buffer with one slot for each entry near the reader.
+//!
+//! A slot has the state of its entry, and its prefetched content. A hash table finds the unread slots of a record, and
+//! repeats of one record are linked in a list. A sorted index for overlapping reads is built only when a reader needs
+//! it.
 
 use super::part::{OrderPart, RecordKey};
 use crate::content::RecordSite;

@@ -1,7 +1,11 @@
-//! [`Catalog`]: a [`FileTable`] as the dataset of the cache's orders, with the files that one user may read.
+//! [`Catalog`]: adapts a [`FileTable`] to the `Dataset` on which the disk cache plans its prefetches and evictions.
 //!
-//! It needs no lease. A location stays valid until that version of the file is deleted or compacted, and opening a live
-//! file always asks metadata.
+//! The dataset has each file once, and only the files that one user may read. The catalog translates between its
+//! indices and the table, and gives the prefetcher the locations of small files without a request. [`Catalogs`] keeps
+//! them for later epochs.
+//!
+//! A catalog needs no lease, because an outdated one only wastes a prefetch: content is cached by version, and opening
+//! a live file always checks its version.
 
 pub(in crate::client) mod source;
 

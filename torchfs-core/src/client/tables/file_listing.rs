@@ -1,8 +1,8 @@
-//! [`DatasetListing`]: the files of a dataset, listed once for all readers of a client.
+//! [`DatasetListing`]: the files of a dataset, listed once and shared by all readers of a client.
 //!
-//! It also resolves the paths of batches, with the changes that the cache of metadata learns. A file that has changed, and
-//! all files below a directory that has, are left to metadata until the next listing. If the changes are unknown, the next
-//! batch lists again.
+//! It also serves as a path cache, so that a batch needs no lookup for each file. To stay consistent, it subscribes to
+//! the invalidations of the metadata cache. A changed file, and all files below a changed directory, are looked up in
+//! metadata until the next listing. If invalidations were missed, a batch lists the dataset again, at a limited rate.
 
 use super::file_table::{FileTable, FileTableBuilder};
 use super::kept::{LastRead, TableUse, trim};

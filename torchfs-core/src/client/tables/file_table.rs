@@ -1,8 +1,10 @@
-//! [`FileTable`]: the regular files below a directory in flat arrays, by path, by inode and in sorted order.
+//! [`FileTable`]: a compact listing of regular files, with the version, size and location of each.
 //!
-//! All orders, warming and pins list their files into it. A file takes about 55 bytes and its name, or 40 bytes in a
-//! table without paths. Its hash takes 16 more. Files are numbered in the order in which their pages arrive, so nothing is copied when
-//! the listing ends.
+//! All orders, warming and pins list their files into it. It is a struct of arrays, so millions of files fit into
+//! memory: a file takes about 55 bytes plus its name, or 40 bytes in a table without paths, and 16 more for its hash.
+//!
+//! A file's *number* is its row, in the order in which the listing arrived, so no row is moved at the end. Its
+//! *position* is its rank in the sorted order of paths. Files can also be found by path and by inode.
 
 mod indexed;
 

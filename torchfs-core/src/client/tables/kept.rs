@@ -1,4 +1,7 @@
-//! Which listings, catalogs and directories of snapshots a client keeps.
+//! The eviction rule for a client's cached listings, catalogs and snapshot directories.
+//!
+//! Tables that are in use always stay, and so do the two latest. The others are evicted oldest first, to bound the
+//! total number of files and the number of idle tables.
 
 use crate::policy::ENTRIES_MAX;
 use parking_lot::Mutex;

@@ -1,4 +1,7 @@
-//! [`CatalogSource`]: the directories that a catalog has listed for one user, and whether they have changed since.
+//! [`CatalogSource`]: the directories that a catalog has listed for one user, to check later whether it is still valid.
+//!
+//! It records the inode and the times of each directory. Validation compares those, and the versions of a few sample
+//! files, which is much cheaper than listing again.
 
 use crate::credentials::UserCredentials;
 use crate::error::Result;

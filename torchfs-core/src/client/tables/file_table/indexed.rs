@@ -1,4 +1,7 @@
-//! Fills a [`FileTable`] from the rows of a snapshot's index. The caller checks the permissions.
+//! Builds a [`FileTable`] from the rows of a snapshot's index, instead of from directory listings.
+//!
+//! The table has either all files of a directory, or only those that one part of an order names. Permissions are not
+//! checked here, so the caller must do that.
 
 use super::{FileTable, FileTableBuilder, NO_STRIPE, TablePlace};
 use crate::error::Result;
