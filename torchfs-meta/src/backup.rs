@@ -42,9 +42,6 @@ const ATTEMPTS: u32 = 5;
 const STALL_MAX: Duration = Duration::from_secs(300);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Maximum number of requests for the first part of a leader before release 0.7. Together they wait for about an hour.
-const FIRST_PART_REQUESTS_MAX: u64 = 3600 / torchfs_protocol::settings::META_DEADLINE.as_secs();
-
 /// The file is synchronised after so many bytes, so that the leader does not wait long for the confirmation.
 const UNSYNCED_BYTES_MAX: usize = 256 << 20;
 
@@ -122,10 +119,7 @@ pub async fn save_with_progress(
 async fn save_once(cluster: &dyn MetaStore, path: &Path, written_bytes: &AtomicU64) -> Result<RestoredBackup> {
     let mut file = NewFile::create(path)?;
     let transfer = confirming_transfer(rand::random());
-    let mut part = match read_part(cluster, transfer, STREAM_START).await {
-        Err(error) if error.kind() == ErrorKind::Stale => read_first_part_of_file(cluster, transfer).await?,
-        part => part?,
-    };
+    let mut part = read_part(cluster, transfer, STREAM_START).await?;
     let backup = part.backup;
     file.write(&header_bytes(&BackupHeader { backup, authority: part.authority.take() })?)?;
     let mut offset = 0;
@@ -142,21 +136,6 @@ async fn save_once(cluster: &dyn MetaStore, path: &Path, written_bytes: &AtomicU
         part = read_part(cluster, transfer, offset).await?;
         if part.bytes.is_empty() {
             return Err(Error::new(ErrorKind::Protocol, "the metadata leader sent an incomplete backup"));
-        }
-    }
-}
-
-/// A leader before release 0.7 writes its whole state before it answers. That may take longer than one request waits.
-async fn read_first_part_of_file(cluster: &dyn MetaStore, transfer: u64) -> Result<BackupPart> {
-    let mut request = 1;
-    loop {
-        match request_part(cluster, transfer, 0).await {
-            Err(error) if error.kind().is_transient() && request < FIRST_PART_REQUESTS_MAX => {
-                // A cluster without a leader ends the wait.
-                cluster.change_members(MembersRequest::List).await.map_err(|_| error)?;
-                request += 1;
-            }
-            part => return part,
         }
     }
 }

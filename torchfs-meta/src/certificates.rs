@@ -5,16 +5,14 @@
 //! It also admits each metadata node with the administrator's secret.
 
 use crate::service::MetadataServer;
-use crate::settings::FORMAT_LEVEL_ACCESS;
 use crate::state;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_protocol::meta::{ExtendedOp, InternalOp, MetaOp};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::{
-    AuthorityPem, CertificateAuthority, ClientAccess, FORMAT_LEVEL_SCOPES, JoinReply, JoinRequest, JoinSecret,
-    NewToken, Role, SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TokenDescription, TokenGrant, TokenId,
-    TokenSecret,
+    AuthorityPem, CertificateAuthority, ClientAccess, JoinReply, JoinRequest, JoinSecret, NewToken, Role,
+    SecretJoinReply, SecretJoinRequest, SecurityOp, Subject, TokenDescription, TokenGrant, TokenId, TokenSecret,
 };
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 use tracing::info;
@@ -66,8 +64,7 @@ impl MetadataServer {
             let subject = Subject { cluster: authority.cluster(), role, token };
             reply.certificate = authority.issue_scoped(&subject, &scope, &request.key)?.to_vec();
         }
-        // A new cluster cannot store tokens in its first moments. Storage nodes renew a certificate that is not listed.
-        if token != TokenId::NONE && self.state.format_level() >= FORMAT_LEVEL_ACCESS {
+        if token != TokenId::NONE {
             if request.token.is_none() {
                 self.list_token(token, role, None).await?;
             }
@@ -140,12 +137,6 @@ impl MetadataServer {
     /// Lists the token of a storage node or an administrator, so that it can be revoked. Fails if it was revoked.
     async fn record_secret_use(&self, token: TokenId, role: Role) -> Result<(), MetaFault> {
         self.read_barrier().await?;
-        let level = self.state.format_level();
-        if level < FORMAT_LEVEL_ACCESS {
-            let message =
-                format!("the cluster stores no tokens yet: its format level is {level}, not {FORMAT_LEVEL_ACCESS}");
-            return Err(Error::new(ErrorKind::Unavailable, message).into());
-        }
         // A storage node chooses its id, and with that its token. It must not hide behind one of another role, or none.
         let tokens = state::security_state(&*self.state.view()?)?.tokens;
         let of_stores = tokens.iter().filter(|listed| listed.grant == TokenGrant::Store).count();
@@ -161,7 +152,7 @@ impl MetadataServer {
                     format!("the cluster has {of_stores} tokens of storage nodes, so the secret admits no more");
                 return Err(Error::new(ErrorKind::TooLarge, message + ": use `torchfs token create store`").into());
             }
-            let name = (role == Role::Admin && level >= FORMAT_LEVEL_SCOPES).then_some(ADMIN_SECRET_NAME);
+            let name = (role == Role::Admin).then_some(ADMIN_SECRET_NAME);
             self.list_token(token, role, name).await?;
         }
         self.proposer.propose_internal(InternalOp::UseToken { token, key: None }).await.map(drop)
@@ -222,7 +213,7 @@ impl MetadataServer {
                 Ok(TokenId::of_node(uuid))
             }
             (Peer::Certified(subject, _), _) if subject.role == Role::Admin => Ok(subject.token),
-            // A storage node of an earlier release.
+            // A storage node that was registered before the cluster had certificates.
             (Peer::Plain, Role::Store(uuid))
                 if state::nodes(&*self.state.view()?)?.iter().any(|node| node.uuid == uuid) =>
             {
@@ -285,12 +276,11 @@ impl MetadataServer {
         Err(Error::new(ErrorKind::Conflict, "this does not replace the present certificate authority").into())
     }
 
-    /// Records the access rules of a new cluster. A cluster of an earlier release gets a certificate authority.
+    /// Records the access rules of a new cluster. A cluster without a certificate authority gets one.
     pub(crate) async fn set_up_access(&self) -> Result<(), MetaFault> {
         let Some(cluster) = *self.state.cluster().borrow() else { return Ok(()) };
         let is_done = self.state.access_rules().borrow().allows_plain.is_some();
-        let is_possible = self.state.format_level() >= FORMAT_LEVEL_ACCESS;
-        if is_done || !is_possible || self.security.is_insecure {
+        if is_done || self.security.is_insecure {
             return Ok(());
         }
         let op = match self.security.authority() {

@@ -24,11 +24,11 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Returns the cluster time at `now`. It continues from `applied`, the latest time in the state. Without a quorum
-    /// it stands still: clients cannot use the cluster then, so nothing of theirs may expire.
-    pub fn read(&mut self, now: Instant, applied: Timestamp, has_majority: bool) -> Timestamp {
+    /// Returns the cluster time at `now`. It continues from `applied`, the latest time in the state. It stands still
+    /// while clients are not served, as without a quorum, so that nothing of theirs expires.
+    pub fn read(&mut self, now: Instant, applied: Timestamp, is_serving: bool) -> Timestamp {
         let gap = self.read.map_or(Duration::ZERO, |read| now.saturating_duration_since(read));
-        if has_majority {
+        if is_serving {
             self.time = self.time.plus(gap.min(GAP_MAX));
         }
         self.read = Some(now);

@@ -1,6 +1,6 @@
 //! [`LeaderTasks`]: periodic work of the leader:
-//! - found the cluster;
-//! - count the stripes and directory entries of earlier releases;
+//! - raise the format level, and found the cluster;
+//! - count the stripes and directory entries that were stored at a lower level;
 //! - mark silent storage nodes as down;
 //! - keep stripe ids in reserve;
 //! - collect garbage, and give up stripes that were never committed;
@@ -17,9 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
-use torchfs_protocol::meta::{
-    DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_QUOTAS, InternalOp, MetaOp, NodeRecord, NodeState, Timestamp,
-};
+use torchfs_protocol::meta::{DROPPED_AGE, ExtendedOp, InternalOp, NodeRecord, NodeState, Timestamp};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 use torchfs_protocol::{ClientId, ClusterId, InodeId, Result};
@@ -126,17 +124,13 @@ impl LeaderTasks {
         }
         // Every run must read the cluster clock, because it counts from reading to reading.
         let now = self.server.proposer.cluster_time();
-        // Without a quorum the state cannot change, and the leader cannot tell which clients are silent.
-        self.server.read_barrier().await?;
+        // This fails while clients are not served, also without a quorum. The leader cannot tell then which are silent.
+        self.server.raise_format_level().await?;
         self.discount_own_delay(term);
         self.server.client_activity.lock().listen(Instant::now(), RUN_GAP_MAX);
         if self.server.state.cluster().borrow().is_none() {
-            // Clients begin as soon as the cluster exists. What they store before the level is raised has no hashes.
-            let level = self.server.consensus.founding_format_level().await?;
-            self.raise_format_level(level).await?;
             self.found_cluster().await?;
         }
-        self.raise_format_level(self.server.consensus.common_format_level()).await?;
         self.server.skip_numbers().await?;
         self.server.set_up_access().await?;
         self.count_stripes().await?;
@@ -153,16 +147,6 @@ impl LeaderTasks {
         self.collect_garbage(now).await
     }
 
-    /// Activates a format level that every metadata node supports, if it is new.
-    async fn raise_format_level(&self, level: u32) -> Result<(), MetaFault> {
-        if level > self.server.state.format_level() {
-            info!(level, "all metadata nodes support this format level; the cluster uses it from now on");
-            let release = env!("CARGO_PKG_VERSION").to_owned();
-            self.server.proposer.propose_internal(InternalOp::SetFormatLevel { level, release }).await?;
-        }
-        Ok(())
-    }
-
     /// Lets a metadata node vote that was added and has caught up.
     async fn promote_member(&self) -> Result<(), MetaFault> {
         let Ok(_turn) = self.server.changing_members.try_acquire() else { return Ok(()) };
@@ -175,23 +159,18 @@ impl LeaderTasks {
 
     /// Counts a part of the stripes that are older than the format level that counts them.
     async fn count_stripes(&self) -> Result<(), MetaFault> {
-        let count = InternalOp::CountStripes;
-        if self.server.state.format_level() < MetaOp::Internal(count.clone()).format_level()
-            || state::are_stripes_counted(&*self.server.state.view()?)?
-                && state::are_hashes_counted(&*self.server.state.view()?)?
+        if state::are_stripes_counted(&*self.server.state.view()?)?
+            && state::are_hashes_counted(&*self.server.state.view()?)?
         {
             return Ok(());
         }
-        self.server.proposer.propose_internal(count).await.map(drop)
+        self.server.proposer.propose_internal(InternalOp::CountStripes).await.map(drop)
     }
 
-    /// Adds a part of the directory entries of earlier releases to the totals.
+    /// Adds a part of the directory entries that are older than the totals to them.
     async fn count_entries(&self) -> Result<(), MetaFault> {
         // The count adds a record for each file, and must not fill the reserve of the disks.
-        if self.server.state.format_level() < FORMAT_LEVEL_QUOTAS
-            || self.server.consensus.is_disk_short()
-            || state::are_entries_counted(&*self.server.state.view()?)?
-        {
+        if self.server.consensus.is_disk_short() || state::are_entries_counted(&*self.server.state.view()?)? {
             return Ok(());
         }
         self.server.proposer.propose_own(ExtendedOp::CountEntries(state::COUNTED_ENTRIES_MAX).into()).await.map(drop)
@@ -251,14 +230,11 @@ impl LeaderTasks {
         let silent =
             self.server.node_tracker.lock().for_term(term).never_reported(nodes, UNUSED_NODE_EXPIRY, Instant::now());
         for node in silent {
-            let forget = InternalOp::ForgetNode(node);
-            if self.server.state.format_level() < MetaOp::Internal(forget.clone()).format_level()
-                || state::holds_shards(&*self.server.state.view()?, node)?
-            {
+            if state::holds_shards(&*self.server.state.view()?, node)? {
                 continue;
             }
             info!(%node, "a storage node registered but never reported, and is forgotten");
-            self.server.proposer.propose_internal(forget).await?;
+            self.server.proposer.propose_internal(InternalOp::ForgetNode(node)).await?;
         }
         Ok(())
     }
@@ -391,12 +367,7 @@ impl LeaderTasks {
         let orphans = self.server.read(move |view| state::orphans(view, &after, before, ORPHANS_READ_MAX)).await?;
         let unused = self.unused(&orphans);
         if !unused.is_empty() {
-            let collect = match self.server.state.format_level() {
-                // Metadata nodes of the previous release know only this operation. It also removes open files.
-                ..2 => InternalOp::Collect { before, clients_before: Timestamp::default() },
-                _ => InternalOp::CollectInodes(unused),
-            };
-            self.server.proposer.propose_internal(collect).await?;
+            self.server.proposer.propose_internal(InternalOp::CollectInodes(unused)).await?;
             return Ok(false);
         }
         let is_last = orphans.len() < ORPHANS_READ_MAX;

@@ -27,6 +27,7 @@ mod log_compactor;
 mod machine_report;
 mod machines;
 mod member_requests;
+mod migration;
 pub mod node;
 mod node_security;
 mod node_tracker;

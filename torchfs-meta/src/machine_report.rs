@@ -1,6 +1,6 @@
 //! [`MachineReport`]: what a metadata node knows about the machine that it runs on.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 
@@ -28,10 +28,5 @@ impl MachineReport {
             is_in_container: !std::fs::metadata("/proc/self/ns/uts").is_ok_and(|it| it.ino() == INITIAL_UTS_NAMESPACE),
             boot_id: read("/proc/sys/kernel/random/boot_id")?,
         })
-    }
-
-    /// Decodes the last field of a message. Releases before 0.6 end the message before it.
-    pub(crate) fn if_sent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Self>, D::Error> {
-        Ok(Option::deserialize(deserializer).unwrap_or(None))
     }
 }

@@ -1,13 +1,10 @@
 //! Answers requests of administrators about the metadata nodes: adds and removes them, and reads backups.
 
-use crate::open_backup::first_byte;
+use crate::open_backup::STREAM_START;
 use crate::service::MetadataServer;
 use crate::state;
-use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp, is_confirming_transfer};
-use torchfs_protocol::meta::{
-    BackupPart, ExtendedOp, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_VERSIONS, InternalOp, MembersReply,
-    MembersRequest, MetaOp,
-};
+use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp};
+use torchfs_protocol::meta::{BackupPart, ExtendedOp, InternalOp, MembersReply, MembersRequest};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
@@ -85,37 +82,32 @@ impl MetadataServer {
             let message = "a backup contains the certificate authority: connect with an administrator's credentials";
             return Err(Error::new(ErrorKind::PermissionDenied, message).into());
         }
-        let start = first_byte(offset);
+        let is_first = offset == STREAM_START;
         // A repeated request must not make the backup seem newer than its state.
-        if start == 0 && self.backup.is_new(transfer).await? {
+        if is_first && self.backup.is_new(transfer).await? {
             self.note_backup(BackupStep::Begin).await?;
         }
         // The key is sent with the first part only.
-        let authority = authority.filter(|_| start == 0);
+        let authority = authority.filter(|_| is_first);
         let now = self.consensus.reports().wall_time();
         let part = self.backup.read(self.state.clone(), authority, now, (transfer, offset)).await;
-        if start == 0 {
+        if is_first {
             self.note_backup(BackupStep::Seal).await?;
             self.node_tracker.lock().stripes.skip_reserved();
         }
         let (part, confirmation) = part?;
-        // Clients before release 0.6 confirm nothing, so their last part must do.
-        let unconfirmed_bytes = if is_confirming_transfer(transfer) { 0 } else { part.bytes.len() as u64 };
-        if let Some(step) = confirmation.filter(|_| start.saturating_add(unconfirmed_bytes) == part.total_bytes) {
-            self.note_backup(if self.state.format_level() < FORMAT_LEVEL_0_6 { BackupStep::Finish } else { step })
-                .await?;
+        // The client requests the empty part at the end when the backup is on its disk.
+        if let Some(step) = confirmation.filter(|_| part.bytes.is_empty()) {
+            self.note_backup(step).await?;
         }
         Ok(part)
     }
 
     async fn note_backup(&self, step: BackupStep) -> Result<(), MetaFault> {
-        let op = match self.state.format_level() {
-            // Full disks must not prevent a backup.
-            _ if self.consensus.is_disk_short() => return Ok(()),
-            FORMAT_LEVEL_0_5.. => ExtendedOp::Maintenance(MaintenanceOp::Backup(step)).into(),
-            FORMAT_LEVEL_VERSIONS.. if step == BackupStep::Begin => MetaOp::Internal(InternalOp::BeginBackup),
-            _ => return Ok(()),
-        };
-        self.proposer.propose_own(op).await.map(drop)
+        // Full disks must not prevent a backup.
+        if self.consensus.is_disk_short() {
+            return Ok(());
+        }
+        self.proposer.propose_own(ExtendedOp::Maintenance(MaintenanceOp::Backup(step)).into()).await.map(drop)
     }
 }

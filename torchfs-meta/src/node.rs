@@ -141,6 +141,7 @@ impl MetaNode {
     ) -> BoxFuture<'static, Result<MetaNode>> {
         Box::pin(async move {
             config.profile.checked()?;
+            MetaSettings::checked_format_level(settings.format_level)?;
             let addr = listener.local_addr().io(|| "look up the port of a metadata node")?;
             let stores = open(engine, &config).await?;
             let OpenedDirectory { log, state, closing, damage, files, directory_lock, .. } = stores;

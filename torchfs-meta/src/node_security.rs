@@ -149,8 +149,7 @@ impl NodeSecurity {
         if has_certificate { Ok(()) } else { self.renew() }
     }
 
-    /// Stores the authority that the leader created for a cluster of an earlier release, or an administrator as a
-    /// replacement.
+    /// Stores the authority that the leader created for a cluster without one, or an administrator as a replacement.
     fn adopt(&self, AuthorityPem(text): &AuthorityPem) -> Result<()> {
         let authority = CertificateAuthority::from_pem(text)?;
         authority::save(&self.directory, &authority)?;

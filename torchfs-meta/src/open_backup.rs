@@ -1,9 +1,8 @@
 //! [`OpenBackup`]: the snapshot that an administrator is reading from this node.
 //!
-//! Each part is encoded from one view of the state when it is requested. Clients before release 0.7 need the size first, so
-//! their snapshot is written to a file.
+//! Each part is encoded from one view of the state when it is requested.
 
-use crate::raft::{SnapshotEncoder, SnapshotFile, StateStore};
+use crate::raft::{SnapshotEncoder, StateStore};
 use crate::state::BackupHold;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::settings::META_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
-/// The offset with which a client requests the first part if it needs no size. Earlier releases answer `Stale`.
+/// The offset with which a client requests the first part.
 pub(crate) const STREAM_START: u64 = u64::MAX;
 
 /// The size of a stream before its last part.
@@ -31,7 +30,7 @@ const EXPIRY: Duration = Duration::from_secs(600);
 /// The same while it has a view, which keeps the store from freeing disk space.
 const VIEW_EXPIRY: Duration = Duration::from_secs(120);
 
-/// At most one snapshot. A new backup replaces it, unless it is a stream that is being read.
+/// At most one snapshot. A new backup replaces it, unless it is being read.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenBackup(Arc<Mutex<Option<BackupTransfer>>>);
 
@@ -41,19 +40,11 @@ struct BackupTransfer {
     backup: RestoredBackup,
     /// Names the attempt that had begun when the state was copied.
     confirmation: Option<BackupStep>,
-    source: BackupSource,
-    last_read: Instant,
-}
-
-#[derive(Debug)]
-enum BackupSource {
-    File(SnapshotFile),
+    encoder: SnapshotEncoder,
     /// The last part is kept with its offset, because its request may be repeated.
-    Stream {
-        encoder: SnapshotEncoder,
-        part_offset: u64,
-        part: Vec<u8>,
-    },
+    part: Vec<u8>,
+    part_offset: u64,
+    last_read: Instant,
 }
 
 impl OpenBackup {
@@ -73,13 +64,13 @@ impl OpenBackup {
         // The blocking task owns the lock. If the client repeats its request, it gets the same snapshot.
         let mut slot = self.0.clone().lock_owned().await;
         let read = blocking(move || {
-            if first_byte(offset) == 0 && is_new(slot.as_ref(), id)? {
+            if offset == STREAM_START && is_new(slot.as_ref(), id)? {
                 // The old snapshot gives up its space first.
                 *slot = None;
-                *slot = Some(BackupTransfer::begin(&state, created, request)?);
+                *slot = Some(BackupTransfer::begin(&state, created, id)?);
             }
             let open = slot.as_mut().filter(|open| open.id == id).ok_or_else(unknown_part)?;
-            let (bytes, total_bytes) = open.source.read(first_byte(offset))?;
+            let (bytes, total_bytes) = open.read(if offset == STREAM_START { 0 } else { offset })?;
             open.last_read = Instant::now();
             Ok((BackupPart { backup: open.backup, authority, total_bytes, bytes }, open.confirmation))
         });
@@ -89,7 +80,7 @@ impl OpenBackup {
     /// Whether a transfer needs a new snapshot.
     ///
     /// # Errors
-    /// `Conflict` while another stream is being read. Two long backups would otherwise end each other again and again.
+    /// `Conflict` while another backup is being read. Two long backups would otherwise end each other again and again.
     pub(crate) async fn is_new(&self, id: u64) -> Result<bool> {
         is_new(self.0.lock().await.as_ref(), id)
     }
@@ -97,20 +88,15 @@ impl OpenBackup {
     /// Deletes the snapshot if it was read or given up long ago.
     pub(crate) fn expire(&self) {
         if let Ok(mut slot) = self.0.try_lock() {
-            slot.take_if(|open| open.last_read.elapsed() > if open.source.has_view() { VIEW_EXPIRY } else { EXPIRY });
+            slot.take_if(|open| open.last_read.elapsed() > if open.encoder.is_done() { EXPIRY } else { VIEW_EXPIRY });
         }
     }
-}
-
-/// Where the part with the offset of a request begins.
-pub(crate) fn first_byte(offset: u64) -> u64 {
-    if offset == STREAM_START { 0 } else { offset }
 }
 
 fn is_new(open: Option<&BackupTransfer>, id: u64) -> Result<bool> {
     match open {
         Some(open) if open.id == id => Ok(false),
-        Some(open) if open.source.is_unconfirmed() && open.last_read.elapsed() < META_DEADLINE => {
+        Some(open) if open.is_unconfirmed() && open.last_read.elapsed() < META_DEADLINE => {
             let seconds = META_DEADLINE.as_secs();
             let message =
                 format!("another backup of the metadata is running, or was interrupted less than {seconds} s ago");
@@ -125,45 +111,36 @@ fn unknown_part() -> Error {
 }
 
 impl BackupTransfer {
-    fn begin(state: &StateStore, created: Timestamp, (id, offset): (u64, u64)) -> Result<Self> {
+    fn begin(state: &StateStore, created: Timestamp, id: u64) -> Result<Self> {
         let begun = BackupHold::read(&*state.view()?)?.map(|hold| hold.begun);
         let confirmation = begun.map(|(cluster, wall)| BackupStep::Confirm(cluster, wall));
-        let (entry, source) = if offset == STREAM_START {
-            let (entry, encoder) = state.stream_backup()?;
-            (entry, BackupSource::Stream { encoder, part_offset: 0, part: Vec::new() })
-        } else {
-            let (entry, file) = state.write_backup()?;
-            (entry, BackupSource::File(file))
-        };
-        let backup = RestoredBackup { created, entry };
-        Ok(BackupTransfer { id, backup, confirmation, source, last_read: Instant::now() })
+        let (entry, encoder) = state.stream_backup()?;
+        Ok(BackupTransfer {
+            id,
+            backup: RestoredBackup { created, entry },
+            confirmation,
+            encoder,
+            part: Vec::new(),
+            part_offset: 0,
+            last_read: Instant::now(),
+        })
     }
-}
 
-impl BackupSource {
     /// Returns a part, and the size of the snapshot.
     fn read(&mut self, offset: u64) -> Result<(Vec<u8>, u64)> {
-        match self {
-            BackupSource::File(file) => Ok((file.read_at(offset, PART_BYTES)?, file.bytes())),
-            BackupSource::Stream { encoder, part_offset, part } => {
-                if offset == *part_offset + part.len() as u64 {
-                    *part = encoder.next_part(PART_BYTES)?;
-                    *part_offset = offset;
-                }
-                if offset != *part_offset {
-                    return Err(unknown_part());
-                }
-                Ok((part.clone(), if encoder.is_done() { offset + part.len() as u64 } else { UNKNOWN_BYTES }))
-            }
+        if offset == self.part_offset + self.part.len() as u64 {
+            self.part = self.encoder.next_part(PART_BYTES)?;
+            self.part_offset = offset;
         }
+        if offset != self.part_offset {
+            return Err(unknown_part());
+        }
+        let total_bytes = if self.encoder.is_done() { offset + self.part.len() as u64 } else { UNKNOWN_BYTES };
+        Ok((self.part.clone(), total_bytes))
     }
 
-    fn has_view(&self) -> bool {
-        matches!(self, BackupSource::Stream { encoder, .. } if !encoder.is_done())
-    }
-
-    /// Whether it is a stream whose client has yet to request the empty part at its end.
+    /// Whether the client has yet to request the empty part at the end.
     fn is_unconfirmed(&self) -> bool {
-        matches!(self, BackupSource::Stream { part, .. } if !part.is_empty())
+        !self.part.is_empty()
     }
 }

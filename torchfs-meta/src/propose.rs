@@ -3,8 +3,9 @@
 mod large;
 
 use crate::clock::ClusterClock;
+use crate::migration::check_migrated;
 use crate::raft::{CommandSender, Consensus, ConsensusError, ExtendedOutcome, LogPosition, Proposal, StateStore};
-use crate::settings::FORMAT_LEVEL_TWO_TIMES;
+use crate::settings::FORMAT_LEVEL_MIN;
 use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -12,12 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::{
-    Command, ExtendedResponse, FORMAT_LEVEL_0_5, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp,
-    check_format_level,
+    Command, ExtendedResponse, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp, check_format_level,
 };
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
-use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ClientId, Error, ErrorKind, MetaId, RequestId, Result};
 
 /// Maximum size of a proposal. A batch of the largest extended attributes fits, and a frame can hold it.
@@ -127,19 +126,18 @@ impl Proposer {
 
     async fn propose_unchecked(
         &self,
-        (token, author): CommandSender,
+        sender: CommandSender,
         command: &Command,
     ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
-        check_format_level(command.op.format_level(), self.state.format_level())?;
-        let has_two_times = self.state.format_level() >= FORMAT_LEVEL_TWO_TIMES;
-        let wall = has_two_times.then(|| self.consensus.reports().wall_time());
-        if token.is_some() {
-            check_format_level(FORMAT_LEVEL_SCOPES, self.state.format_level())?;
+        if !matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. }))) {
+            check_migrated(&self.state)?;
+            check_format_level(command.op.format_level(), self.state.format_level())?;
         }
-        let author = author.filter(|_| has_two_times && self.state.format_level() >= FORMAT_LEVEL_0_5);
-        let proposal = Proposal::new(self.cluster_time(), wall, command)?.with_sender((token, author))?;
+
+        let wall = self.consensus.reports().wall_time();
+        let proposal = Proposal::new(self.cluster_time(), Some(wall), command)?.with_sender(sender)?;
         if proposal.len() > PROPOSAL_BYTES_MAX {
             let message =
                 format!("a change of {} bytes; at most {PROPOSAL_BYTES_MAX} are possible: split it", proposal.len());
@@ -161,14 +159,17 @@ impl Proposer {
         Ok((applied.0?, position))
     }
 
-    /// The cluster time, which measures ages in the state. It stands still while no quorum follows this node.
+    /// The cluster time, which measures ages in the state. It stands still while this node serves no client.
     #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
-        if self.state.format_level() < FORMAT_LEVEL_TWO_TIMES {
+        let applied = self.state.cluster_time();
+        if applied == Timestamp::default() {
+            // The first entry of a cluster starts its clock.
             return self.consensus.reports().wall_time();
         }
         let has_majority = self.consensus.confirmed().is_some_and(|asked| asked < MAJORITY_SILENCE_MAX);
-        self.inner.lock().clock.read(Instant::now(), self.state.cluster_time(), has_majority)
+        let is_serving = has_majority && self.state.format_level() >= FORMAT_LEVEL_MIN;
+        self.inner.lock().clock.read(Instant::now(), applied, is_serving)
     }
 
     /// Converts a consensus error to a reply for the client.

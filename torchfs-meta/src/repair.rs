@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_protocol::meta::maintenance::NodeOrders;
-use torchfs_protocol::meta::{FORMAT_LEVEL_REPAIR, MetaOp, NodeRecord, NodeState, RepairStatus, ShardMove};
+use torchfs_protocol::meta::{MetaOp, NodeRecord, NodeState, RepairStatus, ShardMove};
 use torchfs_protocol::placement::Candidate;
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{NodeId, NodeUuid, Result, ShardId};
@@ -37,9 +37,8 @@ impl MetadataServer {
         let mut progress = PlanProgress::default();
         loop {
             sleep(LOOK_INTERVAL).await;
-            let is_possible =
-                self.state.format_level() >= FORMAT_LEVEL_REPAIR && self.state.cluster().borrow().is_some();
-            let Some(term) = self.consensus.leading().filter(|_| is_possible) else { continue };
+            let is_founded = self.state.cluster().borrow().is_some();
+            let Some(term) = self.consensus.leading().filter(|_| is_founded) else { continue };
             let round = self.repairs.lock().for_term(term).begin_survey(Instant::now(), &progress.search);
             if let Some(round) = round
                 && let Err(fault) = Box::pin(self.plan(term, round, &mut progress)).await

@@ -25,6 +25,7 @@ pub(crate) use tolerance::SettledNodes;
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
 use crate::limited_placement::LimitedPlacement;
+use crate::migration::check_migrated;
 use crate::node_security::NodeSecurity;
 use crate::node_tracker::{self, NodeTracker, Presence};
 use crate::open_backup::OpenBackup;
@@ -54,10 +55,9 @@ use torchfs_protocol::meta::maintenance::{
     ChangeAuthor, FOR_COMPACTION, FOR_RECODING, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
 };
 use torchfs_protocol::meta::{
-    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse,
-    FORMAT_LEVEL_REPAIR, Heartbeat, HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp,
-    MetaQuery, MetaRequest, MetaResponse, NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery,
-    Status, Watch, WatchAnswer, taken_over,
+    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
+    HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse,
+    NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
@@ -158,8 +158,11 @@ impl MetadataServer {
         }
     }
 
+    /// [`Consensus::read_barrier`] for a request. It also fails until the leader has raised the format level.
     pub(crate) async fn read_barrier(&self) -> Result<u64, MetaFault> {
-        self.consensus.read_barrier().await.map_err(|refused| self.proposer.fault(refused))
+        let term = self.consensus.read_barrier().await.map_err(|refused| self.proposer.fault(refused))?;
+        check_migrated(&self.state)?;
+        Ok(term)
     }
 
     /// Runs `work` on a view of the state, on a blocking thread.
@@ -257,9 +260,7 @@ impl MetadataServer {
                 let message = "a client can take and release only its own locks";
                 return Err(Error::new(ErrorKind::PermissionDenied, message).into());
             }
-            if let MetaOp::ReportGoodShards(_) = op
-                && self.state.format_level() >= FORMAT_LEVEL_REPAIR
-            {
+            if let MetaOp::ReportGoodShards(_) = op {
                 let message = "storage nodes report hashes of good shards: install the release of the metadata nodes";
                 return Err(Error::new(ErrorKind::Unsupported, message).into());
             }

@@ -6,21 +6,10 @@ use torchfs_protocol::settings::{
     ABANDONED_AFTER, CLIENT_EXPIRY, CLIENT_EXPIRY_MIN, COLLECT_INTERVAL, GARBAGE_GRACE, KEPT_ANSWERS_BYTES_MAX, LEASE,
     LOCK_EXPIRY, NODE_DOWN_AFTER, OPEN_FILES_EXPIRY, REPAIR_AFTER,
 };
+use torchfs_protocol::{Error, ErrorKind, Result};
 
-/// From this format level on, a log entry has a cluster time and a wall time.
-pub const FORMAT_LEVEL_TWO_TIMES: u32 = 2;
-
-/// From this format level on, a file without a name can get one.
-pub const FORMAT_LEVEL_NAMING: u32 = 3;
-
-/// From this format level on, the state has access rules and tokens.
-pub const FORMAT_LEVEL_ACCESS: u32 = 4;
-
-/// From this format level on, the values of an inode's extended attributes are counted and limited.
-pub const FORMAT_LEVEL_XATTR_LIMIT: u32 = 8;
-
-/// From this format level on, the confirmation of a restore ends the access of tokens that are not listed.
-pub const FORMAT_LEVEL_LISTED_ACCESS: u32 = 8;
+/// The lowest format level at which the leader serves requests: that of 0.7.
+pub(crate) const FORMAT_LEVEL_MIN: u32 = 13;
 
 /// When the log is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +57,23 @@ pub struct MetaSettings {
     /// How long a new node listens for clients of an older cluster at its address before it takes part in founding a
     /// new cluster.
     pub founding_delay: Duration,
-    /// The highest format level that the node agrees to use. A lower one keeps a way back to an earlier release.
+    /// The highest format level that the node agrees to use: 13 or more. Level 13 allows a rollback to 0.7.
     pub format_level: u32,
+}
+
+impl MetaSettings {
+    /// Returns `level` if a node can run with it as its [`format_level`](MetaSettings::format_level), and otherwise
+    /// `InvalidInput`.
+    pub fn checked_format_level(level: u32) -> Result<u32> {
+        if (FORMAT_LEVEL_MIN..=FORMAT_LEVEL).contains(&level) {
+            return Ok(level);
+        }
+        let message = format!(
+            "this release runs at format levels {FORMAT_LEVEL_MIN} to {FORMAT_LEVEL}, not at {level}: use \
+             {FORMAT_LEVEL_MIN} to allow a rollback to 0.7. Data of a lower level is upgraded at the start"
+        );
+        Err(Error::new(ErrorKind::InvalidInput, message))
+    }
 }
 
 impl Default for MetaSettings {

@@ -15,8 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::{MaintenanceOp, SpaceShortage};
 use torchfs_protocol::meta::{
-    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, FORMAT_LEVEL_0_7, FORMAT_LEVEL_VERSIONS, MetaOp, NodeState,
-    Timestamp, VERSIONS_DROPPED_MAX,
+    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, MetaOp, NodeState, Timestamp, VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
@@ -141,9 +140,6 @@ impl MetadataServer {
 
     /// Lets `status` say that versions give way. It precedes their drop, so that no change of the leader hides one.
     async fn note_early_expiry(&self, shortage: SpaceShortage) -> Result<(), MetaFault> {
-        if self.state.format_level() < FORMAT_LEVEL_0_7 {
-            return Ok(());
-        }
         let note = MaintenanceOp::NoteEarlyExpiry(shortage);
         self.proposer.propose_own(ExtendedOp::Maintenance(note).into()).await.map(drop)
     }
@@ -170,9 +166,9 @@ impl MetadataServer {
         Ok(!self.read(move |view| state::next_versions(view, before, bytes)).await?.is_empty())
     }
 
-    /// Whether no space can be freed here: the format level is too low, or a restore is not confirmed.
+    /// Whether no space can be freed here, because a restore is not confirmed.
     fn is_deletion_suspended(&self) -> Result<bool> {
-        Ok(self.state.format_level() < FORMAT_LEVEL_VERSIONS || state::restored_backup(&*self.state.view()?)?.is_some())
+        Ok(state::restored_backup(&*self.state.view()?)?.is_some())
     }
 
     /// Whether anything can give way to a write that found no space at `time`.

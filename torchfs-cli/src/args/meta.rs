@@ -3,12 +3,14 @@
 use super::TimeSpan;
 use super::values;
 use super::values::Peers;
+use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use torchfs_core::MetaId;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::FORMAT_LEVEL;
 use torchfs_core::security::JoinToken;
+use torchfs_meta::MetaSettings;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -133,10 +135,9 @@ pub struct MetaNodeArgs {
     /// it to the same time on all metadata nodes
     #[arg(long, value_name = "TIME", default_value = "10m")]
     pub repair_after: TimeSpan,
-    /// Allow a rollback to an earlier release: use no later format than the one with this number
-    /// (docs/operations/upgrading.md)
+    /// Use no later format than this one, 13 or more; 13 allows a rollback to 0.7 (docs/operations/upgrading.md)
     #[arg(long, value_name = "N", default_value_t = FORMAT_LEVEL)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(FORMAT_LEVEL)))]
+    #[arg(value_parser = clap::value_parser!(u32).try_map(MetaSettings::checked_format_level))]
     pub format_level: u32,
     /// Serve metrics for Prometheus at http://ADDR/metrics, and the probes /live and /ready
     /// (docs/operations/metrics.md)

@@ -239,8 +239,7 @@ impl Consensus {
         }
     }
 
-    /// Asks the peers for the present members, unless this node's own log is complete. Earlier releases do not answer, and
-    /// know no changes.
+    /// Asks the peers for the present members, unless this node's own log is complete.
     async fn learn_members(&self, answers: &GreetingResults) {
         if self.incarnations.is_admitted() {
             return;

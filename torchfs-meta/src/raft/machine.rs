@@ -12,8 +12,7 @@ use super::stripe_log::StripeLog;
 use super::{ExtendedOutcome, LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
-use crate::settings::FORMAT_LEVEL_TWO_TIMES;
-use crate::state::{self, AccessRules, EntryTimes, StripeChange};
+use crate::state::{self, AccessRules, StripeChange};
 use futures::{Stream, StreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
@@ -70,7 +69,7 @@ pub struct StateStore {
     store: Arc<dyn KvStore>,
     directory: PathBuf,
     current: RwLock<StateGeneration>,
-    /// The snapshot file that an earlier release has left, until the state is at least as new.
+    /// The snapshot file of a data directory from 0.1, until the state is at least as new.
     snapshot: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     /// Number of blocks of snapshots that were verified or installed.
     pub(super) snapshot_progress: AtomicU64,
@@ -225,17 +224,6 @@ impl StateStore {
         *self.cluster_time.lock() = time;
     }
 
-    /// The times of an entry. They come from the leader, but cluster time never goes back.
-    fn entry_times(&self, last: Timestamp, time: Timestamp, wall: Option<Timestamp>) -> EntryTimes {
-        match wall {
-            Some(wall) => EntryTimes { cluster: time.max(last), wall },
-            // A leader that has not applied the new format level yet sends only its wall clock, which no longer
-            // measures ages.
-            None if self.format_level() >= FORMAT_LEVEL_TWO_TIMES => EntryTimes { cluster: last, wall: time },
-            None => time.max(last).into(),
-        }
-    }
-
     /// Recent changes, numbered by log index.
     #[must_use]
     pub fn feed(&self) -> &ChangeFeed {
@@ -280,8 +268,7 @@ impl StateStore {
         }
     }
 
-    /// Removes the snapshot files of an earlier release unless the state is older. After a downgrade, that release would
-    /// send such a file although the entries after it are purged. Without a file, it writes a new one.
+    /// Removes the snapshot files of a data directory from 0.1, unless the state is older.
     fn remove_outdated_snapshots(&self) -> Result<()> {
         let (applied, mut snapshot) = (self.applied()?, self.snapshot.lock());
         if snapshot.take_if(|(meta, _)| meta.last_log_id <= applied).is_none() {
@@ -345,7 +332,7 @@ impl StateStore {
             }
             EntryPayload::Normal(proposal) => {
                 let (time, wall, sender, command) = proposal.decode_with_sender()?;
-                let times = self.entry_times(record.time, time, wall);
+                let times = state::entry_times(self.format_level(), record.time, time, wall);
                 let batch;
                 (batch, effects.outcome) = state::apply_from(state, times, sender, &command)?;
                 let stripes = state::stripe_changes(state, &batch)?;
@@ -407,19 +394,7 @@ impl StateStore {
         ExtendedOutcome(outcome.map(|base| kept.unwrap_or(ExtendedResponse::Base(base))))
     }
 
-    /// Writes the present state to a file without a name, which exists as long as its handle. Returns the index of the
-    /// last entry that it reflects.
-    ///
-    /// # Errors
-    /// An I/O error; `NoSpace` if the disk is full.
-    pub fn write_backup(&self) -> Result<(u64, SnapshotFile)> {
-        let Snapshot { meta, snapshot } = self.take_snapshot()?;
-        let (_, file) = snapshot.store().and_then(|()| SnapshotFile::open(snapshot.path()))?;
-        std::fs::remove_file(file.path()).io(|| format!("remove {}", file.path().display()))?;
-        Ok((meta.last_log_id.map_or(0, |id| id.index), file))
-    }
-
-    /// As [`StateStore::write_backup`], without a file. The encoder has a view of the state until its last part.
+    /// The index of the last applied entry, and an encoder of the present state. It has a view until its last part.
     pub(crate) fn stream_backup(&self) -> Result<(u64, SnapshotEncoder)> {
         let Snapshot { meta, snapshot } = self.take_snapshot()?;
         Ok((meta.last_log_id.map_or(0, |id| id.index), snapshot.encoder()?))

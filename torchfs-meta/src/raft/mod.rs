@@ -85,7 +85,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Encodes a proposal. From format level 2 on, `wall` is the wall time. Before that, `time` serves as both times.
+    /// Encodes a proposal. `wall` is the wall time. Only stored entries of format level 1 lack it.
     ///
     /// # Errors
     /// Never in practice: everything in a command can be encoded.

@@ -141,7 +141,7 @@ pub(super) enum PeerResponse {
     Start(u128),
     /// `None` if the node does not lead, or cannot confirm that it leads.
     Committed(Option<u64>),
-    Report(NodeReport, #[serde(deserialize_with = "MachineReport::if_sent")] Option<MachineReport>),
+    Report(NodeReport, Option<MachineReport>),
     Members(Members),
 }
 

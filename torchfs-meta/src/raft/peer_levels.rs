@@ -44,20 +44,20 @@ impl PeerLevels {
         self.missing.notified().await;
     }
 
-    /// Checks that a process of a peer supports the active level. Nodes of d9b5c61 report none.
+    /// Checks that a process of a peer supports the active level. A new node has level 1, which needs no report.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] until the peer reports a sufficient level.
     pub(super) fn check(&self, peer: MetaId, start: u128) -> Result<()> {
         let active = self.state.format_level();
         let reported = self.reported.lock().get(&peer).copied();
-        if active < 2 || reported.is_some_and(|reported| reported.start == start && reported.level >= active) {
+        if active == 1 || reported.is_some_and(|reported| reported.start == start && reported.level >= active) {
             return Ok(());
         }
         self.missing.notify_one();
         let message = format!(
-            "metadata node {peer} has not reported that it supports format level {active}: if it runs an older \
-             release, install torchfs {} or later on it",
+            "metadata node {peer} has not reported that it supports format level {active}: it needs torchfs {} or \
+             later, without a lower --format-level",
             env!("CARGO_PKG_VERSION")
         );
         Err(Error::new(ErrorKind::Unavailable, message))

@@ -380,11 +380,11 @@ async fn a_snapshot_is_taken_and_sent_without_writing_the_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_snapshot_file_of_an_earlier_release_stays_only_while_the_state_is_older() {
+async fn the_snapshot_file_of_0_1_stays_only_while_the_state_is_older() {
     let (from, to) = (tempfile::tempdir().expect("directory"), tempfile::tempdir().expect("directory"));
     let (_, mut source, state) = open(&from);
     apply(&mut source, 0..20).await;
-    let bytes = state.write_backup().expect("writes").1.read_at(0, usize::MAX).expect("reads");
+    let bytes = state.stream_backup().expect("begins").1.next_part(usize::MAX).expect("encodes");
     apply(&mut open(&to).1, 0..5).await;
     let path = to.path().join("snapshots/00000000000000000019-1.snapshot");
     std::fs::write(&path, &bytes).expect("writes");

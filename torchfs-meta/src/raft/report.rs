@@ -1,6 +1,4 @@
 //! [`NodeReports`]: the last report of each metadata node about its release, clock, disk and data directory.
-//!
-//! A node whose release does not know the request answers with an error, and counts as one of format level 1.
 
 use super::recovery::DirectoryReport;
 use super::{LogEnd, LogId};
@@ -22,8 +20,7 @@ use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
 /// Maximum age of a report on which a decision is based.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// A metadata node's report about itself. New fields must be added at the end, because earlier releases ignore trailing
-/// bytes.
+/// A metadata node's report about itself. New fields must be added at the end, because 0.7 ignores trailing bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The highest format level that its release supports.
@@ -182,25 +179,20 @@ impl NodeReports {
         self.clock.lock().compare(&readings, nodes);
     }
 
-    /// The highest format level that this node and all of `others` have recently reported.
-    pub(super) fn common_format_level(&self, others: impl IntoIterator<Item = MetaId>) -> u32 {
-        let peers = self.lock();
-        let level = |peer| match peers.get(&peer) {
-            Some(ReceivedReport { received, report: Ok(report), .. }) if received.elapsed() < REPORT_AGE_MAX => {
-                report.format_level
-            }
-            _ => 1,
-        };
-        others.into_iter().map(level).fold(self.format_level, u32::min)
+    /// The highest format level that this node supports.
+    pub(super) fn own_format_level(&self) -> u32 {
+        self.format_level
     }
 
-    /// Remembers the format level of a peer, if it has answered.
-    pub(super) fn note_level(&self, peer: MetaId, report: &Result<NodeReport>) {
-        let level = match report {
-            Ok(report) => report.format_level,
-            Err(error) if error.kind() == ErrorKind::Protocol => 1,
-            Err(_) => return,
-        };
+    /// The highest format level that a peer supports, if it has reported recently.
+    pub(super) fn format_level_of(&self, peer: MetaId) -> Option<u32> {
+        let peers = self.lock();
+        let answer = peers.get(&peer).filter(|answer| answer.received.elapsed() < REPORT_AGE_MAX)?;
+        answer.report.as_ref().ok().map(|report| report.format_level)
+    }
+
+    /// Remembers the format level of a peer.
+    pub(super) fn note_level(&self, peer: MetaId, level: u32) {
         self.last_levels.lock().insert(peer, level);
     }
 
@@ -217,11 +209,9 @@ impl NodeReports {
 
     /// Whether a peer answers but does not support a format level.
     pub(super) fn is_outdated(&self, peer: MetaId, level: u32) -> bool {
-        match self.lock().get(&peer).map(|answer| &answer.report) {
-            Some(Ok(report)) => report.format_level < level,
-            Some(Err(error)) => level > 1 && error.kind() == ErrorKind::Protocol,
-            None => false,
-        }
+        self.lock()
+            .get(&peer)
+            .is_some_and(|answer| answer.report.as_ref().is_ok_and(|report| report.format_level < level))
     }
 
     /// Whether a peer has recently reported that its data directory has everything that it should have.

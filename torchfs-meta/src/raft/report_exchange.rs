@@ -6,6 +6,7 @@ use super::network::{PeerRequest, PeerResponse};
 use super::recovery::{self, DirectoryReport};
 use super::report::{NodeReport, NodeReports, ReceivedReport};
 use futures::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,11 +33,24 @@ impl Consensus {
         &self.reports
     }
 
-    /// The highest format level that every metadata node supports. A node that does not answer counts as one of
-    /// d9b5c61.
-    #[must_use]
-    pub fn common_format_level(&self) -> u32 {
-        self.reports.common_format_level(self.peers.others())
+    /// The highest format level that every metadata node supports; `None` while one does not report.
+    pub(crate) fn common_format_level(&self) -> Option<u32> {
+        let own = self.reports.own_format_level();
+        self.peers.others().try_fold(own, |common, peer| Some(common.min(self.reports.format_level_of(peer)?)))
+    }
+
+    /// Whether most voters support a format level. The others take no part in Raft once it is active.
+    pub(crate) fn does_quorum_support(&self, level: u32) -> bool {
+        let voters: Vec<u64> = self.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let level_of = |voter: u64| {
+            if voter == self.id.0 {
+                Some(self.reports.own_format_level())
+            } else {
+                self.reports.format_level_of(MetaId(voter))
+            }
+        };
+        let supporting = voters.iter().filter(|voter| level_of(**voter) >= Some(level)).count();
+        supporting > voters.len() / 2
     }
 
     /// The format level of a new cluster. It fails until every metadata node has answered once.
@@ -113,6 +127,7 @@ impl Consensus {
         let report = match answer {
             Ok(PeerResponse::Report(report, machine)) => {
                 self.reports.note_machine(peer, machine);
+                self.reports.note_level(peer, report.format_level);
                 start.iter().for_each(|start| self.peers.levels.note(peer, *start, report.format_level));
                 Ok(report)
             }
@@ -121,7 +136,6 @@ impl Consensus {
             }
             Err(error) => Err(error),
         };
-        self.reports.note_level(peer, &report);
         ReceivedReport { asked, received: Instant::now(), report }
     }
 }

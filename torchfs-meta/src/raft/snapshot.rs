@@ -80,36 +80,14 @@ impl SnapshotFile {
     }
 
     /// Writes the file if it does not exist yet.
-    pub(super) fn store(&self) -> Result<()> {
-        self.file().map(drop)
-    }
-
     fn file(&self) -> Result<&OpenSnapshot> {
         self.file.get_or_init(|| write(self.encoder()?, &self.path)).as_ref().map_err(Error::clone)
-    }
-
-    /// The size of the file; 0 if it cannot be written. Reads return the error then.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.file().map_or(0, |file| file.bytes)
     }
 
     /// The path at which the file was opened or written.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.file().map_or(&self.path, |file| &file.path)
-    }
-
-    /// Reads up to `bytes_max` bytes, fewer at the end of the file.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn read_at(&self, offset: u64, bytes_max: usize) -> Result<Vec<u8>> {
-        let file = self.file()?;
-        let len = file.bytes.saturating_sub(offset).min(bytes_max as u64) as usize;
-        let mut bytes = vec![0; len];
-        file.read_exact(&mut bytes, offset)?;
-        Ok(bytes)
     }
 
     /// Calls `take` with every run of keys in order. Verifies the whole file.

@@ -1,8 +1,8 @@
-//! The messages whose types differ between versions of openraft. Their bytes are those that all releases exchange.
+//! The messages whose types differ between versions of openraft. Their bytes are those that 0.7 exchanges.
 
 use super::{LogId, TypeConfig, Vote};
 use openraft::raft::{AppendError, AppendResult, VoteRequest};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use torchfs_protocol::{Error, ErrorKind, Result};
 
 /// A request for a vote or a pre-vote.
@@ -10,15 +10,8 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 pub(super) struct VoteCall {
     vote: Vote,
     pub(super) last_log_id: Option<LogId>,
-    /// The leader that hands over to this candidate. Releases before 0.5 read the tag as a flag, and ignore the rest.
-    #[serde(deserialize_with = "transferring_leader")]
+    /// The leader that hands over to this candidate.
     transfer_from: Option<Vote>,
-}
-
-/// Releases before 0.5 end the message after the tag. Such a request may stem from an earlier leader, so it counts as an
-/// ordinary one, and overrides no lease. The leader's own notice of the transfer ends the leases.
-fn transferring_leader<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vote>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }
 
 impl From<VoteRequest<TypeConfig>> for VoteCall {
@@ -84,22 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_0_4_and_later_ones_read_each_others_requests_for_votes() {
-        type OldVoteCall = (Vote, Option<LogId>, bool);
-        let (vote, last_log_id) = (Vote::new(4, 2), entry(9));
-        for transfer_from in [None, Some(Vote::new_committed(3, 1))] {
-            let old: OldVoteCall = (vote, last_log_id, transfer_from.is_some());
-            let new = VoteCall { vote, last_log_id, transfer_from };
-            let (old_bytes, new_bytes) = (encode(&old).expect("encodes"), encode(&new).expect("encodes"));
-            assert_eq!(decode::<OldVoteCall>(&new_bytes, "a call").expect("decodes"), old);
-            assert_eq!(decode::<VoteCall>(&new_bytes, "a call").expect("decodes"), new);
-            let ordinary = VoteCall { transfer_from: None, ..new };
-            assert_eq!(decode::<VoteCall>(&old_bytes, "a call").expect("decodes"), ordinary);
-        }
-    }
-
-    #[test]
-    fn answers_to_entries_have_the_bytes_of_0_4() {
+    fn answers_to_entries_have_the_bytes_of_0_7() {
         let (previous, last) = (entry(5), entry(9));
         let conflict = AppendError::Conflict { log_id: previous.expect("an entry"), hint: None };
         let cases: [(AppendResult<TypeConfig>, &[u8]); 4] = [

@@ -4,7 +4,7 @@
 use super::MetadataServer;
 use crate::state::{self, AllocationExpiry};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{Allocate, Allocation, AllocationOp, ExtendedOp, FORMAT_LEVEL_0_4, NodeState};
+use torchfs_protocol::meta::{Allocate, Allocation, AllocationOp, ExtendedOp, NodeState};
 use torchfs_protocol::rpc::{MetaFault, MetaService};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{NodeId, ShardId};
@@ -17,9 +17,6 @@ impl MetadataServer {
     pub(super) async fn allocate_for(&self, token: TokenId, request: Allocate) -> Result<Vec<Allocation>, MetaFault> {
         crate::node_tracker::check_request(&request)?;
         self.read_barrier().await?;
-        if self.state.format_level() < FORMAT_LEVEL_0_4 {
-            return self.allocate(request).await;
-        }
         let Allocate { profile, shard_bytes, .. } = request;
         let allocatable = state::allocatable(&*self.state.view()?, token, profile, shard_bytes);
         if allocatable.as_ref().is_err_and(|error| error.is_busy()) {

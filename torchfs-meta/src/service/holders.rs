@@ -13,7 +13,7 @@ use torchfs_protocol::rpc::{ConnectedClient, PeerKind};
 /// A recalled delegation is revoked when its holder has been silent for this long: less than the deadline of a request.
 const RECALL_EXPIRY: Duration = Duration::from_secs(10);
 /// It is also revoked when its holder has sent no sequence for this long. During a slow upload, a holder sends empty
-/// ones. Holders of an earlier release do not, and need 5 Mbit/s for the largest sequence.
+/// ones.
 const STALL_EXPIRY: Duration = Duration::from_secs(40);
 /// No delegation lasts longer after its recall, or after the last request of its holder.
 const DELEGATION_EXPIRY: Duration = Duration::from_secs(600);

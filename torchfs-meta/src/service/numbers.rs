@@ -7,7 +7,7 @@ use super::MetadataServer;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use torchfs_protocol::meta::{InternalOp, MetaOp, Timestamp};
+use torchfs_protocol::meta::{InternalOp, Timestamp};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 use torchfs_protocol::{Error, ErrorKind};
@@ -38,9 +38,7 @@ impl MetadataServer {
         }
         // Before the barrier, the state of a new leader may lag behind the log.
         let term = self.read_barrier().await?;
-        let skip = InternalOp::SkipNumbers { first: first_number(self.consensus.reports().wall_time()) };
-        let is_known = self.state.format_level() >= MetaOp::Internal(skip.clone()).format_level();
-        if !is_known || self.state.cluster().borrow().is_none() {
+        if self.state.cluster().borrow().is_none() {
             return Ok(());
         }
         let Ok(_turn) = timeout(META_ATTEMPT_DEADLINE, numbers.changing.lock()).await else {
@@ -49,7 +47,8 @@ impl MetadataServer {
         if is_done() {
             return Ok(());
         }
-        self.proposer.propose_internal(skip).await?;
+        let first = first_number(self.consensus.reports().wall_time());
+        self.proposer.propose_internal(InternalOp::SkipNumbers { first }).await?;
         numbers.term.store(term, Ordering::Release);
         Ok(())
     }

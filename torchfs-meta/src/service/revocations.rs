@@ -72,7 +72,7 @@ impl MetadataServer {
         let (reports, tracker) = (reports.borrow(), self.node_tracker.lock());
         let has_stored = |node: &&NodeRecord| match reports.get(&node.uuid) {
             Some(stored) => has_all(stored),
-            // It sends heartbeats and never asks, so it is from before 0.8. It stores them after its upgrade.
+            // It sends heartbeats and never asks, so it runs 0.7. It stores them after its upgrade.
             None => matches!(tracker.presence(node, began.elapsed(), Instant::now()), Presence::Seen(_)),
         };
         let (stored, needed) = (nodes.iter().filter(has_stored).count(), nodes.len() / 2 + 1);

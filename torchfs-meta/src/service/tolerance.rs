@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
 use torchfs_protocol::meta::tolerance::{ToleranceChange, ToleranceReport, ToleranceTable};
-use torchfs_protocol::meta::{ExtendedOp, FORMAT_LEVEL_0_7, NodeState};
+use torchfs_protocol::meta::{ExtendedOp, NodeState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{Error, NodeId, Result};
 
@@ -33,10 +33,7 @@ impl MetadataServer {
         nodes.retain(|node| self.node_tracker.lock().for_term(term).load(*node).is_some());
         settled.take_if(|settled| settled.term != term || settled.nodes != nodes);
         let since = settled.get_or_insert(SettledNodes { term, nodes, since: Instant::now() }).since;
-        if since.elapsed() < SETTLING_TIME
-            || cluster.census.is_counting()
-            || self.state.format_level() < FORMAT_LEVEL_0_7
-        {
+        if since.elapsed() < SETTLING_TIME || cluster.census.is_counting() {
             return Ok(());
         }
 
@@ -47,10 +44,6 @@ impl MetadataServer {
     /// Checks an administrator's change for the code of the root directory, and gives that code an entry.
     pub(super) async fn admit_tolerance(&self, change: ToleranceChange) -> Result<(), MetaFault> {
         let term = self.read_barrier().await?;
-        if self.state.format_level() < FORMAT_LEVEL_0_7 {
-            // The proposal fails, and names the level.
-            return Ok(());
-        }
         let (profile, cluster) = self.with_census(|view, cluster| Ok((state::root_profile(view)?, cluster))).await?;
         if !cluster.census.has_all() {
             return Err(Error::busy("the metadata leader is still counting the stripes").into());

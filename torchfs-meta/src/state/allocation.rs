@@ -6,6 +6,7 @@
 use super::inode::counters;
 use super::key::Key;
 use super::keys::{self, TreeTable};
+use super::levels::FORMAT_LEVEL_0_4;
 use super::tx::{Tx, TxResult, decode, fail};
 use super::{file_hashes, quota, tree_totals};
 use crate::kv::KvRead;
@@ -13,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    ALLOCATION_OP_STRIPES_MAX, Allocation, AllocationOp, FORMAT_LEVEL_0_4, NodeRecord, NodeState, ReleaseCause,
-    Timestamp, TreeTotals, quota_exceeded,
+    ALLOCATION_OP_STRIPES_MAX, Allocation, AllocationOp, NodeRecord, NodeState, ReleaseCause, Timestamp, TreeTotals,
+    quota_exceeded,
 };
 use torchfs_protocol::security::{TokenDescription, TokenId, TokenRecord};
 use torchfs_protocol::shard::space_is_being_freed;
@@ -29,7 +30,7 @@ const SPARE_BYTES: u64 = 32 << 20;
 /// Maximum number of stripes of one token: 64 TiB with the default erasure code.
 const STRIPES_MAX: u64 = 1 << 22;
 
-/// Stripes are allocated in advance only within this fraction of the limit. Clients of 0.3 do not release unused ones.
+/// Stripes are allocated in advance only within this fraction of the limit.
 const AHEAD_DIVISOR: u64 = 4;
 
 /// A stripe that may still be committed.

@@ -63,7 +63,7 @@ pub(super) fn is_at_or_above(tx: &Tx<'_>, above: InodeId, mut ino: InodeId) -> T
     Ok(true)
 }
 
-/// Refuses to add a directory below the maximum depth. Trees from earlier releases may be deeper.
+/// Refuses to add a directory below the maximum depth. Trees from format level 1 may be deeper.
 pub(super) fn check_depth(tx: &Tx<'_>, parent: Ancestry, kind: FileKind) -> TxResult<()> {
     if kind != FileKind::Directory || parent.depth < DIRECTORY_DEPTH_MAX || tx.format_level()? < BOUNDED_FROM {
         return Ok(());

@@ -7,13 +7,14 @@
 //! still exist, so only a later backup releases it. Its time lies twice as far ahead.
 
 use super::inode::counters;
+use super::levels::FORMAT_LEVEL_0_6;
 use super::record::StripeRecord;
 use super::tx::{Tx, TxResult};
 use super::{EntryTimes, keys};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::meta::maintenance::{BackupStep, LatestBackup};
-use torchfs_protocol::meta::{BACKUP_HOLD, DROPPED_AGE, FORMAT_LEVEL_0_6, Redundancy, StripeCondition, Timestamp};
+use torchfs_protocol::meta::{BACKUP_HOLD, DROPPED_AGE, Redundancy, StripeCondition, Timestamp};
 use torchfs_protocol::{InodeId, NodeId, Result, StripeId};
 
 /// The garbage shards that one scan reads.

@@ -3,6 +3,7 @@
 use super::EntryTimes;
 use super::inode::{counters, edit_counters};
 use super::keys;
+use super::levels::{FORMAT_LEVEL_LIMITS, FORMAT_LEVEL_QUOTAS};
 use super::record::{InodeBody, InodeRecord, StateCounters};
 use super::revocations;
 use super::totals::{cluster_id, node_records};
@@ -11,7 +12,7 @@ use super::tree_totals;
 use super::tx::{Tx, TxResult, fail};
 use crate::kv::KvRead;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{FORMAT_LEVEL_QUOTAS, NodeRecord, NodeState, OpReply};
+use torchfs_protocol::meta::{NodeRecord, NodeState, OpReply};
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::{ClusterId, Error, ErrorKind, InodeId, MapVersion, NodeId, NodeUuid, Result, StripeId};
 
@@ -102,7 +103,7 @@ pub(super) fn register(
     let known = records.iter().find(|record| record.uuid == uuid);
     let id = match known {
         Some(record) => record.id,
-        None if records.len() >= NODES_MAX && tx.format_level()? >= 2 => {
+        None if records.len() >= NODES_MAX && tx.format_level()? >= FORMAT_LEVEL_LIMITS => {
             let message = format!(
                 "the cluster has {} storage nodes, and more are not possible: remove those that will not come back \
                  with `torchfs node rm`",

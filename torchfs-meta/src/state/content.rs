@@ -5,6 +5,7 @@ use super::extent::{self, ExtentRewrite, LiveChange};
 use super::extent_move::ExtentMove;
 use super::inode::{self, edit_counters};
 use super::keys;
+use super::levels::FORMAT_LEVEL_TWO_TIMES;
 use super::record::{InodeBody, InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
@@ -98,7 +99,7 @@ pub(super) fn move_extents(
     moved.check_safety(tx, safety)
 }
 
-/// Whether a commit stores the same content elsewhere. Compaction by earlier releases truncates the file for it.
+/// Whether a commit stores the same content elsewhere. In stored logs, compaction may truncate the file for it.
 fn is_move(inode: &InodeRecord, change: &ContentChange) -> bool {
     change.mtime == SetTime::At(inode.mtime) && change.size_min == inode.size
 }
@@ -192,7 +193,7 @@ pub(super) fn change(
     inode.allocated = inode.allocated.saturating_add_signed(live.values().sum()).saturating_sub(detached_bytes);
     inode.version = next_version(tx, ino, inode.version)?;
     let ctime = inode.ctime.after_commit(inode.mtime, change.mtime, times.wall);
-    inode.ctime = if tx.format_level()? < 2 { times.wall } else { ctime };
+    inode.ctime = if tx.format_level()? < FORMAT_LEVEL_TWO_TIMES { times.wall } else { ctime };
     inode.mtime = inode::resolve_time(change.mtime, times.wall);
     if is_counted && inode.size != old_size {
         let new_size = inode.size;

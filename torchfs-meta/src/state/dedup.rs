@@ -4,6 +4,7 @@
 //! No client can be waiting for it, so it is refused as `Stale`.
 
 use super::keys;
+use super::levels::FORMAT_LEVEL_LIMITS;
 use super::record::ClientRecord;
 use super::tx::{Tx, TxResult, broken, encode, fail};
 use crate::kv::KvRead;
@@ -66,7 +67,7 @@ pub(super) fn remember(
     let old_floor = known.map_or(0, |known| known.floor);
     let answer = encode(&StoredOutcome::new(answer.clone()))?;
     let (kept_from, released_max) = match tx.format_level()? {
-        ..2 => (0, usize::MAX),
+        ..FORMAT_LEVEL_LIMITS => (0, usize::MAX),
         _ => (sequence.saturating_sub(ANSWERS_MAX.min(ANSWER_BYTES_MAX / answer.len() as u64)), RELEASED_MAX),
     };
     // The client cannot have the answer to the current request yet, whatever it reports.
@@ -92,7 +93,7 @@ pub(super) fn remember(
 /// Forgets a batch of clients that were last heard of before `before`.
 pub(super) fn forget_clients(tx: &mut Tx<'_>, before: Timestamp) -> TxResult<()> {
     let (clients_max, answers_max, total_max) = match tx.format_level()? {
-        ..2 => (FORGET_MAX_LEVEL_1, FORGET_ANSWERS_MAX_LEVEL_1, usize::MAX),
+        ..FORMAT_LEVEL_LIMITS => (FORGET_MAX_LEVEL_1, FORGET_ANSWERS_MAX_LEVEL_1, usize::MAX),
         _ => (FORGET_MAX, RELEASED_MAX, FORGET_ANSWERS_MAX),
     };
     let (from, mut total) = ([keys::CLIENTS_SEEN], 0);

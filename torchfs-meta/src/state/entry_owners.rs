@@ -3,15 +3,15 @@
 
 use super::key::Key;
 use super::keys;
+use super::levels::FORMAT_LEVEL_0_4;
 use super::tx::{Tx, TxResult};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-use torchfs_protocol::meta::FORMAT_LEVEL_0_4;
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::share::{ShareOwner, fits_share};
 
-/// The owners in one table. Below format level 10 there is only one, so its share is the limit of earlier releases.
+/// The owners in one table. Below format level 10 there is only one, so its share is the whole limit.
 pub(super) struct EntryOwners<K> {
     key: Key,
     sender: ShareOwner,

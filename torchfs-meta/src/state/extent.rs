@@ -4,11 +4,12 @@
 //! chunks that the range touches.
 
 use super::keys;
+use super::levels::{FORMAT_LEVEL_LIMITS, FORMAT_LEVEL_VERSIONS};
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use torchfs_protocol::layout::Extent;
-use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_VERSIONS, OriginObjectId};
+use torchfs_protocol::meta::{ContentChange, OriginObjectId};
 use torchfs_protocol::{ErrorKind, InodeId, StripeId};
 
 /// Maximum number of extents in one chunk, which is about 16 KiB.
@@ -62,7 +63,7 @@ type ChunkLoader = fn(&Tx<'_>, InodeId, Range<u64>) -> TxResult<Vec<(Vec<u8>, Ve
 fn rewrite_with(tx: &mut Tx<'_>, ino: InodeId, change: &ContentChange, load: ChunkLoader) -> TxResult<ExtentRewrite> {
     let removed = removed_ranges(change);
     let (Some(first), Some(last)) = (removed.first(), removed.last()) else { return Ok(ExtentRewrite::default()) };
-    let is_first_level = tx.format_level()? < 2;
+    let is_first_level = tx.format_level()? < FORMAT_LEVEL_LIMITS;
     // Level 1 rewrites everything between the first and the last change.
     let all = first.start..last.end;
     let runs = read_runs(tx, ino, if is_first_level { std::slice::from_ref(&all) } else { &removed }, load)?;
@@ -134,7 +135,7 @@ fn read_runs(tx: &Tx<'_>, ino: InodeId, ranges: &[Range<u64>], load: ChunkLoader
 fn count_chunks(tx: &mut Tx<'_>, count: usize) -> TxResult<()> {
     // From this level on, the chunks may have been moved to an earlier version before.
     let is_free = count == 0 && tx.format_level()? >= FORMAT_LEVEL_VERSIONS;
-    if tx.extent_chunks_read > CHUNKS_READ_MAX && !is_free && tx.format_level()? >= 2 {
+    if tx.extent_chunks_read > CHUNKS_READ_MAX && !is_free && tx.format_level()? >= FORMAT_LEVEL_LIMITS {
         let message = "the files of this request have too many extents; send fewer operations at a time";
         return fail(ErrorKind::TooLarge, message);
     }

@@ -2,12 +2,13 @@
 //! and both its readers and the latest backup can still find it.
 
 use super::forwarding::{self, ForwardRecord};
+use super::levels::FORMAT_LEVEL_0_6;
 use super::tx::{Tx, TxResult};
 use super::{backup_hold, extent, maintenance, stripe};
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::moves::{SafetyCheck, StripeForward};
-use torchfs_protocol::meta::{ContentChange, FORMAT_LEVEL_0_6, OriginObjectId};
+use torchfs_protocol::meta::{ContentChange, OriginObjectId};
 use torchfs_protocol::{InodeId, StripeId};
 
 /// The bytes that one move takes from each stripe to each other one.

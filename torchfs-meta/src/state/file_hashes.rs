@@ -2,11 +2,11 @@
 
 use super::inode::counters;
 use super::keys::{self, TreeTable};
+use super::levels::FORMAT_LEVEL_0_5;
 use super::record::StripeRecord;
 use super::tx::{Tx, TxResult, fail};
 use torchfs_protocol::integrity::{FileHash, FileHashes, ReadKey, ShardHash};
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::FORMAT_LEVEL_0_5;
 use torchfs_protocol::{ErrorKind, StripeId};
 
 /// Most stripes that one query or one expiry handles.

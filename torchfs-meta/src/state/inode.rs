@@ -2,6 +2,7 @@
 
 use super::EntryTimes;
 use super::directory_setting::{PROFILE, RETENTION};
+use super::levels::{FORMAT_LEVEL_SCOPES, FORMAT_LEVEL_VERSIONS};
 use super::record::{EntryRecord, InodeBody, InodeRecord, StateCounters, VersionOwner};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::version::{self, EndedVersion};
@@ -9,10 +10,7 @@ use super::{frozen, keys, lost_entries, origin, retention};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::EntryLoss;
-use torchfs_protocol::meta::{
-    Attr, AttrChange, FORMAT_LEVEL_VERSIONS, Name, RETENTION_MAX, SetTime, Timestamp, VersionEnd,
-};
-use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
+use torchfs_protocol::meta::{Attr, AttrChange, Name, RETENTION_MAX, SetTime, Timestamp, VersionEnd};
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
 
 /// Programs such as git rename a file by linking it and removing its first name within this time. That loses no entry.

@@ -2,12 +2,12 @@
 
 use super::dir::{self, EntryLocation};
 use super::inode::{self, edit_counters};
+use super::levels::FORMAT_LEVEL_SCOPES;
 use super::record::ObjectRecord;
 use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, content, extent, keys, origin, xattr};
 use torchfs_protocol::meta::publish::REVERTED_ATTRIBUTE;
 use torchfs_protocol::meta::{Attr, IfExists, NewInode, NewKind, OriginObject, OriginObjectId, XattrMode, XattrName};
-use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ErrorKind, InodeId, Version};
 
 /// See [`AddedOp::CreateLazy`](torchfs_protocol::meta::AddedOp::CreateLazy).

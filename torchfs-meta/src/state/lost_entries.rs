@@ -2,13 +2,14 @@
 //! whether it has restored all of a deletion.
 
 use super::keys::{self, TreeTable};
+use super::levels::FORMAT_LEVEL_0_7;
 use super::record::{InodeRecord, VersionOwner};
 use super::tx::{Tx, TxResult};
 use super::version;
 use torchfs_protocol::InodeId;
 use torchfs_protocol::meta::maintenance::{EntryLoss, LostEntries};
 use torchfs_protocol::meta::publish::is_staging_name;
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_7, MetaOp, MetaRequest, Name, Timestamp, VersionEnd};
+use torchfs_protocol::meta::{MetaOp, MetaRequest, Name, Timestamp, VersionEnd};
 
 /// Whether a request drops versions. A client's request needs an author, because the leader's own have none.
 pub(crate) fn drops_versions(request: &MetaRequest) -> bool {

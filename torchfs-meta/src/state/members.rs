@@ -1,9 +1,9 @@
 //! What the state knows about metadata nodes and backups. Raft stores the members themselves.
 
 use super::keys;
+use super::levels::FORMAT_LEVEL_LISTED_ACCESS;
 use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
-use crate::settings::FORMAT_LEVEL_LISTED_ACCESS;
 use torchfs_protocol::meta::{BACKUP_HOLD, RestoredBackup, Timestamp};
 use torchfs_protocol::{MetaId, Result};
 

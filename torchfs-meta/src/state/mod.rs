@@ -47,6 +47,7 @@ mod inode;
 mod key;
 pub mod keys;
 mod lazy_file;
+mod levels;
 mod list;
 mod lock;
 mod lost_entries;
@@ -91,7 +92,6 @@ mod sequence;
 mod share_test;
 mod snapshot;
 mod sorted_sums;
-mod spool;
 mod staging_names;
 mod standalone;
 #[cfg(test)]
@@ -121,7 +121,7 @@ pub(crate) use allocation::{
 };
 pub(crate) use backup_hold::{BackupHold, does_backup_need, kept_before, pinned_before};
 pub(crate) use balance::NodeBalance;
-pub use balance::{BalancePlan, balance_plan, is_rebalancing};
+pub use balance::{BalancePlan, is_rebalancing};
 pub(crate) use census::{Amount, StripeCensus, StripeChange, StripeTally, stripe_changes};
 pub use cluster::{check_registration, holds_shards, node_uuid};
 pub use content::{COLLECT_INODES_MAX, are_collected};
@@ -133,7 +133,7 @@ pub use fsck::fsck;
 pub(crate) use fsck::fsck_on_disk;
 pub use health::{health, shards_of_node, stripe_conditions, stripes_lost_without, suspect_stripes};
 pub(crate) use health::{nodes_missed_by_new, root_profile};
-pub use lock::lock_holders;
+pub(crate) use levels::entry_times;
 pub(crate) use lock::lock_holders_after;
 pub(crate) use lost_entries::drops_versions;
 pub(crate) use maintenance::{RepairSettings, early_expiry};
@@ -167,6 +167,7 @@ pub use version::next_versions;
 pub(crate) use version::retained_bytes;
 
 use crate::kv::{KvRead, WriteBatch};
+use levels::FORMAT_LEVEL_LIMITS;
 use std::borrow::Cow;
 use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::moves::StripeSafety;
@@ -323,7 +324,7 @@ fn or_rollback<T>(tx: &mut Tx<'_>, work: impl FnOnce(&mut Tx<'_>) -> TxResult<T>
         Ok(reply) => Ok(Ok(reply)),
         Err(TxError::Refused(error)) => {
             tx.rollback(savepoint);
-            Ok(Err(if tx.format_level()? < 2 { error } else { shortened(error) }))
+            Ok(Err(if tx.format_level()? < FORMAT_LEVEL_LIMITS { error } else { shortened(error) }))
         }
         Err(broken) => Err(broken),
     }

@@ -3,6 +3,7 @@
 
 use super::inode::edit_counters;
 use super::keys;
+use super::levels::FORMAT_LEVEL_VERSIONS;
 use super::record::StripeRecord;
 use super::stripe::find;
 use super::tx::{Tx, TxResult, fail};
@@ -10,7 +11,7 @@ use super::{claim_table, unhashed};
 use crate::kv::KvRead;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::{FORMAT_LEVEL_VERSIONS, NodeRecord, RestoredBackup, StripeUsage};
+use torchfs_protocol::meta::{NodeRecord, RestoredBackup, StripeUsage};
 use torchfs_protocol::{ErrorKind, NodeId, Result, ShardId, StripeId};
 
 /// See [`MetaOp::MoveShard`](torchfs_protocol::meta::MetaOp::MoveShard).

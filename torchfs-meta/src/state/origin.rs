@@ -4,10 +4,10 @@
 //! object can name it in an extent, so its bytes stay in one file and at their offsets.
 
 use super::keys;
+use super::levels::FORMAT_LEVEL_SCOPES;
 use super::record::{InodeRecord, ObjectRecord};
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use torchfs_protocol::meta::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
-use torchfs_protocol::security::FORMAT_LEVEL_SCOPES;
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// A query compares so many origins. In a cluster with more, any location may be at one.

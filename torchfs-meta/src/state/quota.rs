@@ -1,6 +1,7 @@
 //! Sets and lists quotas, and answers queries for totals. `tree_totals.rs` enforces the limits.
 
 use super::keys::TreeTable;
+use super::levels::FORMAT_LEVEL_0_4;
 use super::record::{EntryRecord, InodeBody, InodeRecord};
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail, successor};
@@ -8,7 +9,7 @@ use super::xattr::name_in;
 use super::{charges, inode, keys, scope, tree_totals};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::meta::{
-    FORMAT_LEVEL_0_4, FileKind, LimitRoom, Name, Quota, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals, quota_exceeded,
+    FileKind, LimitRoom, Name, Quota, QuotaRoom, QuotaUsage, TOTALS_MAX, TreeTotals, quota_exceeded,
 };
 use torchfs_protocol::settings::PACK_BYTES_MAX;
 use torchfs_protocol::text::printable;

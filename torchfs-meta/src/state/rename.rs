@@ -37,7 +37,7 @@ pub(super) fn rename(
     }
     let exchanged = target.filter(|_| mode == RenameMode::Exchange).map(|target| (target, to.1, from.1));
     for (entry, name, new_name) in exchanged.into_iter().chain([(source, from.1, to.1)]) {
-        // What is to be removed gets a staging name first. The prefix suffices, so that nodes of 0.5 get the same result.
+        // What is to be removed gets a staging name first. The prefix suffices, so that a replay gets the same result.
         let is_hidden =
             new_name.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) || is_staging_name(new_name.as_bytes());
         if from.0 != to.0 || !is_hidden {

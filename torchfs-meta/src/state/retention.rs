@@ -2,10 +2,10 @@
 
 use super::directory_setting::RETENTION;
 use super::keys;
+use super::levels::FORMAT_LEVEL_VERSIONS;
 use super::record::{InodeBody, InodeRecord};
 use super::tx::{Tx, TxResult};
 use torchfs_protocol::InodeId;
-use torchfs_protocol::meta::FORMAT_LEVEL_VERSIONS;
 
 /// The retention of new versions in a directory, in seconds. It is zero before the format level that keeps versions.
 /// `None` stands for an unknown directory, which has the default retention.

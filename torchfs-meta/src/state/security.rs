@@ -1,6 +1,7 @@
 //! Tokens and access rules: which connections the nodes accept.
 
 use super::EntryTimes;
+use super::levels::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_SCOPES};
 use super::quota::DirectoryPaths;
 use super::totals::node_records;
 use super::tx::{Tx, TxResult, decode, fail};
@@ -8,10 +9,10 @@ use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_8, RestoredBackup, Timestamp};
+use torchfs_protocol::meta::{FORMAT_LEVEL_0_8, RestoredBackup, Timestamp};
 use torchfs_protocol::security::{
-    AuthorityPem, ClientAccess, FORMAT_LEVEL_SCOPES, NewToken, PublicKey, Role, ScopeDirectory, SecurityOp,
-    SecurityState, Subject, TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
+    AuthorityPem, ClientAccess, NewToken, PublicKey, Role, ScopeDirectory, SecurityOp, SecurityState, Subject,
+    TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
 };
 use torchfs_protocol::share::fits_share;
 use torchfs_protocol::text::printable;

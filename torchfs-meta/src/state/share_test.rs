@@ -1,10 +1,11 @@
 //! No token uses up a table of the state, and a token that is alone has the whole limit.
 
+use super::levels::FORMAT_LEVEL_0_4;
 use super::state_test::{Machine, create, time};
 use super::*;
 use crate::kv::{Durability, Kv};
 use std::time::Duration;
-use torchfs_protocol::meta::{DelegationId, FORMAT_LEVEL_0_4, FileLock, LockAction, LockMode, LockOwner};
+use torchfs_protocol::meta::{DelegationId, FileLock, LockAction, LockMode, LockOwner};
 use torchfs_protocol::security::{
     ClientAccess, NewToken, ScopeDirectory, SecurityOp, TokenDescription, TokenGrant, TokenRecord,
 };

@@ -30,14 +30,15 @@ pub(crate) use work::SnapshotHost;
 
 use super::frozen::{self, FrozenHash, SnapshotPhase, SnapshotRecord};
 use super::keys::{self, TreeTable};
+use super::levels::FORMAT_LEVEL_0_4;
 use super::quota::LABEL_CHARS_MAX;
 use super::record::{EntryRecord, InodeBody, StripeHold};
 use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, delegation, dir, inode};
 use jobs::SnapshotJobs;
 use torchfs_protocol::meta::{
-    BuildStep, ContentHash, ExtendedResponse, FORMAT_LEVEL_0_4, FileKind, Name, OpReply, SnapshotDetails, SnapshotOp,
-    TreeTotals, snapshot_name,
+    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotDetails, SnapshotOp, TreeTotals,
+    snapshot_name,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId};
 

@@ -4,12 +4,13 @@
 use super::inode;
 use super::key::Key;
 use super::keys::TreeTable;
+use super::levels::FORMAT_LEVEL_0_7;
 use super::tx::{Tx, TxResult, broken};
 use super::xattr::name_in;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::InodeId;
+use torchfs_protocol::meta::Name;
 use torchfs_protocol::meta::publish::{MULTIPART_NAME, is_staging_name};
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_7, Name};
 
 /// A query reads at most so many names, and so many directories above them.
 const READS_MAX: usize = 10_000;

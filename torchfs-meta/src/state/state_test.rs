@@ -376,7 +376,7 @@ fn a_commit_keeps_the_ctime_that_the_writer_saw() {
     assert_eq!(ctime(&mut machine, 1005, at(500)), time(1003), "a time that was set before the commit");
     let changes = vec![(keys::format_level().to_vec(), None)];
     machine.kv.write(WriteBatch { changes }, Durability::Process).expect("writes");
-    assert_eq!(ctime(&mut machine, 1100, at(1090)), time(1100), "earlier releases go by the time of the commit");
+    assert_eq!(ctime(&mut machine, 1100, at(1090)), time(1100), "level 1 goes by the time of the commit");
 }
 
 /// Regression: a leader's clock was a year ahead for three seconds. All later files were dated a year ahead, and the
@@ -446,7 +446,7 @@ fn directories_end_at_a_stated_depth_and_a_batch_walks_up_once() {
     machine.sound();
 }
 
-/// Replicas of earlier releases have the same limit. Only moves make trees this deep.
+/// The replay of a stored log has the same limit. Only moves make trees this deep.
 #[test]
 fn a_retention_reaches_1099_levels_down_whatever_a_batch_has_walked_before() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {

@@ -6,6 +6,7 @@
 
 use super::inode::{counters, edit_counters};
 use super::keys::TreeTable;
+use super::levels::{FORMAT_LEVEL_LOST_SHARDS, FORMAT_LEVEL_REPAIR};
 use super::record::{StateCounters, StripeHold, StripeRecord};
 use super::tx::{Tx, TxResult, broken, fail};
 use super::{allocation, backup_hold, claim_table, forwarding, frozen, keys, origin, parity, unhashed};
@@ -13,8 +14,7 @@ use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::{
-    ContentChange, FORMAT_LEVEL_0_8, FORMAT_LEVEL_REPAIR, NodeRecord, NodeState, OriginObjectId, Redundancy,
-    StripeCondition, Timestamp,
+    ContentChange, FORMAT_LEVEL_0_8, NodeRecord, NodeState, OriginObjectId, Redundancy, StripeCondition, Timestamp,
 };
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
@@ -136,8 +136,8 @@ fn check_same(tx: &Tx<'_>, known: &Stripe, given: &Stripe) -> TxResult<()> {
         known.shape == given.shape && places.all(|(known, given)| known.is_none() || known == given)
     };
     let is_same = match tx.format_level()? {
-        ..2 => known == given,
-        2..FORMAT_LEVEL_REPAIR => known == given || has_lost_shards(),
+        ..FORMAT_LEVEL_LOST_SHARDS => known == given,
+        FORMAT_LEVEL_LOST_SHARDS..FORMAT_LEVEL_REPAIR => known == given || has_lost_shards(),
         level @ FORMAT_LEVEL_REPAIR.. => has_same_content(level, known, given),
     };
     if is_same {

@@ -2,9 +2,9 @@
 
 use super::inode::counters;
 use super::keys;
+use super::levels::FORMAT_LEVEL_0_7;
 use super::tx::{Tx, TxResult, fail};
 use crate::kv::KvRead;
-use torchfs_protocol::meta::FORMAT_LEVEL_0_7;
 use torchfs_protocol::meta::tolerance::{ToleranceChange, ToleranceTable};
 use torchfs_protocol::{ErrorKind, Result};
 

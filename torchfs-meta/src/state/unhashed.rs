@@ -3,12 +3,12 @@
 //! From format level 10 on, [`count_stripes`] counts the existing stripes in bounded steps.
 
 use super::keys;
+use super::levels::FORMAT_LEVEL_0_4;
 use super::record::StripeRecord;
 use super::tx::{Tx, TxResult, decode};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::FORMAT_LEVEL_0_4;
 use torchfs_protocol::{Result, StripeId};
 
 /// Number of stripes that one operation counts.

@@ -1,11 +1,12 @@
 //! Earlier versions: what is kept, for how long, and what it costs.
 
+use super::levels::FORMAT_LEVEL_VERSIONS;
 use super::state_test::{Machine, create, file, name, one_stripe, time};
 use super::*;
 use std::time::Duration;
 use torchfs_protocol::meta::{
-    ContentChange, FORMAT_LEVEL_VERSIONS, FileVersion, IfExists, MetaQuery, Name, NewInode, NewKind, QueryReply,
-    RETENTION_DEFAULT, RetainedTotals, SetTime, VERSIONS_MAX, VersionEnd,
+    ContentChange, FileVersion, IfExists, MetaQuery, Name, NewInode, NewKind, QueryReply, RETENTION_DEFAULT,
+    RetainedTotals, SetTime, VERSIONS_MAX, VersionEnd,
 };
 use torchfs_protocol::{InodeId, NodeId};
 
@@ -213,7 +214,7 @@ fn the_versions_that_end_next_are_dropped_first_when_space_is_needed() {
     assert_eq!(deleted.into_iter().map(|(_, ino)| ino).collect::<Vec<_>>(), inodes[..2], "they are due for collection");
 }
 
-/// While metadata nodes of an earlier release are members, all replicas must write what that release writes.
+/// The replay of a stored log must write what its first application wrote.
 #[test]
 fn below_the_format_level_nothing_is_kept_and_records_are_the_old_ones() {
     let mut machine = Machine::at_level(FORMAT_LEVEL_VERSIONS - 1);

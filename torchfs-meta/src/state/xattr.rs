@@ -1,14 +1,12 @@
 //! Extended attributes, with the rules of setxattr(2).
 
+use super::levels::{FORMAT_LEVEL_0_5, FORMAT_LEVEL_XATTR_LIMIT};
 use super::record::InodeRecord;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, broken, decode, fail};
 use super::{EntryTimes, inode, keys, scope};
-use crate::settings::FORMAT_LEVEL_XATTR_LIMIT;
 use torchfs_protocol::meta::publish::{is_content_attribute, is_digest_attribute};
-use torchfs_protocol::meta::{
-    Attr, FORMAT_LEVEL_0_5, InodeXattrs, TOTALS_MAX, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName,
-};
+use torchfs_protocol::meta::{Attr, InodeXattrs, TOTALS_MAX, XATTR_VALUES_BYTES_MAX, XattrMode, XattrName};
 use torchfs_protocol::settings::XATTR_BYTES_MAX;
 use torchfs_protocol::{ErrorKind, InodeId};
 

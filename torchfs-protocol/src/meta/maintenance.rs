@@ -18,18 +18,13 @@ pub const FOR_COMPACTION: NodeId = NodeId(0);
 /// Likewise for a recode, which gets only nodes with ample space.
 pub const FOR_RECODING: NodeId = NodeId(u32::MAX);
 
-/// The upper half of the id of a backup whose client confirms it. Earlier releases choose all bits at random.
+/// The upper half of the id of a backup whose client confirms it. A leader of 0.7 looks for it.
 const CONFIRMING_TRANSFER: u64 = 0x434f_4e46;
 
 /// The id of a backup that counts only once its client has requested the empty part at its end.
 #[must_use]
 pub fn confirming_transfer(random: u32) -> u64 {
     CONFIRMING_TRANSFER << 32 | u64::from(random)
-}
-
-#[must_use]
-pub fn is_confirming_transfer(transfer: u64) -> bool {
-    transfer >> 32 == CONFIRMING_TRANSFER
 }
 
 /// Repair can be held for at most this long at a time.

@@ -4,11 +4,12 @@
 
 use super::{DelegationRecord, DelegationTable, HOLDERS_MAX, end, give_back, owners, put_own, recall, table};
 use crate::kv::KvRead;
+use crate::state::levels::FORMAT_LEVEL_0_4;
 use crate::state::tx::{Tx, TxResult, fail};
 use crate::state::{EntryTimes, inode, keys, quota};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use torchfs_protocol::meta::{DELEGATION_PARTS_MAX, DelegationId, FORMAT_LEVEL_0_4, Timestamp};
+use torchfs_protocol::meta::{DELEGATION_PARTS_MAX, DelegationId, Timestamp};
 use torchfs_protocol::share::ShareOwner;
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result};
 
@@ -105,7 +106,7 @@ pub(in crate::state) fn in_tree(tx: &Tx<'_>, tree: InodeId) -> TxResult<Vec<Dele
 }
 
 pub(in crate::state) fn recall_in_tree(tx: &mut Tx<'_>, tree: InodeId) -> TxResult<()> {
-    // Nodes of earlier releases recall all, and every node must reach the same state.
+    // Entries below format level 10 have recalled all, and their replay must reach the same state.
     let recalled = match tx.format_level()? >= FORMAT_LEVEL_0_4 {
         true => in_tree(tx, tree)?,
         false => table(tx)?.into_values().map(|record| record.id).collect(),

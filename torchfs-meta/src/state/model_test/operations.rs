@@ -105,7 +105,7 @@ fn stripe(id: u64) -> Stripe {
         (4, _) if id == 14 => Some(NodeId(77)),
         _ => Some(NodeId(index as u32 + 1)),
     };
-    // Some clients are of earlier releases, which compute no hashes.
+    // Stripes of format levels below 4 have no hashes.
     let hash = |index: usize| (shape.shard_len(index) > 0).then(|| ShardHash::of(&[id as u8, index as u8]));
     let hashes = if id.is_multiple_of(3) { Vec::new() } else { (0..profile.shards()).map(hash).collect() };
     Stripe { id: StripeId(id), shape, nodes: (0..profile.shards()).map(place).collect(), hashes }

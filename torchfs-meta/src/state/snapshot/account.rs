@@ -8,6 +8,7 @@ use crate::kv::KvRead;
 use crate::state::frozen::{self, SnapshotPhase};
 use crate::state::key::Key;
 use crate::state::keys::{self, TreeTable};
+use crate::state::levels::FORMAT_LEVEL_0_4;
 use crate::state::record::EntryRecord;
 use crate::state::rule_checker::RuleChecker;
 use crate::state::scope_cache::Right;
@@ -16,7 +17,7 @@ use crate::state::{inode, quota, scope};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_4, FileKind, SnapshotUsage, TOTALS_MAX, quota_exceeded};
+use torchfs_protocol::meta::{FileKind, SnapshotUsage, TOTALS_MAX, quota_exceeded};
 use torchfs_protocol::{ErrorKind, InodeId, Result};
 
 /// Number of records that one scan reads.

@@ -5,12 +5,12 @@
 
 use super::STEP_RECORDS;
 use crate::state::keys::{self, TreeTable};
+use crate::state::levels::FORMAT_LEVEL_0_4;
 use crate::state::record::StripeHold;
 use crate::state::tx::{Tx, TxResult, decode};
 use crate::state::{frozen, inode, stripe};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use torchfs_protocol::meta::FORMAT_LEVEL_0_4;
 use torchfs_protocol::{InodeId, StripeId};
 
 /// A build that has started at format level 10 or later.

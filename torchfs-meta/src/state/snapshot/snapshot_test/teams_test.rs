@@ -1,6 +1,7 @@
 //! The snapshots of several tokens: turns, shares, cancellation and protection.
 
 use super::*;
+use crate::state::levels::FORMAT_LEVEL_0_4;
 use crate::state::snapshot::details::count_key;
 use crate::state::snapshot::turns::SnapshotWorker;
 use crate::state::snapshot::{BUILDS_MAX, SNAPSHOTS_MAX};
@@ -8,9 +9,7 @@ use crate::state::tx::Tx;
 use crate::state::{frozen, restore};
 use std::time::Duration;
 use torchfs_protocol::integrity::ShardHash;
-use torchfs_protocol::meta::{
-    DelegationId, FORMAT_LEVEL, FORMAT_LEVEL_SNAPSHOTS, RenameMode, RestoredBackup, SnapshotDetails,
-};
+use torchfs_protocol::meta::{DelegationId, FORMAT_LEVEL, RenameMode, RestoredBackup, SnapshotDetails};
 use torchfs_protocol::security::{
     ClientAccess, NewToken, ScopeDirectory, SecurityOp, TokenDescription, TokenGrant, TokenId,
 };
@@ -421,7 +420,7 @@ fn the_digest_of_a_token_with_a_scope_serves_only_that_token() {
 
 #[test]
 fn below_level_10_one_job_runs_at_a_time_and_an_upgrade_repeats_the_running_build() {
-    let mut machine = Machine::at_level(FORMAT_LEVEL_SNAPSHOTS);
+    let mut machine = Machine::at_level(FORMAT_LEVEL_0_4 - 1);
     machine.keep_versions(0);
     let (leader, data) = add_data(Leader::of(machine));
     let mut cluster = SteppedLeader::of(leader);
@@ -431,7 +430,7 @@ fn below_level_10_one_job_runs_at_a_time_and_an_upgrade_repeats_the_running_buil
     cluster.rounds(2);
     assert_eq!([first, second].map(|number| cluster.state(number)), [SnapshotState::Building, SnapshotState::Queued]);
     assert_eq!(cluster.leader.totals().snapshots, 3);
-    // Replicas of release 0.3 must reach the same state.
+    // The replay of a log of level 9 must reach the same state.
     let machine = cluster.machine();
     let (from, to) = (keys::TreeTable::SnapshotDetails.start(), keys::TreeTable::RunningBuilds.end());
     assert_eq!(machine.kv.scan(&from, &to, 1).expect("reads"), []);
