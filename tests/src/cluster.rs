@@ -209,7 +209,9 @@ pub struct ClusterOptions {
     /// directory.
     pub meta_root: Option<(usize, PathBuf)>,
     /// An archive of `tests/fixtures` with the data directories that the nodes start with.
-    pub fixture: Option<&'static str>,
+    pub fixture: Option<String>,
+    /// A metadata node of the fixture that does not start with the others.
+    pub lost_meta: Option<usize>,
     /// A network in which each node has its own address. Default: all nodes have the same loopback address.
     pub network: Option<Arc<NodeNetwork>>,
 }
@@ -226,6 +228,7 @@ impl Default for ClusterOptions {
             store_root: None,
             meta_root: None,
             fixture: None,
+            lost_meta: None,
             network: None,
         }
     }
@@ -276,7 +279,7 @@ impl Cluster {
     pub fn start_with(options: ClusterOptions) -> Self {
         let address = random_loopback_address().to_string();
         let dir = tempfile::Builder::new().prefix("torchfs-test-").tempdir().expect("a temporary directory");
-        if let Some(fixture) = options.fixture {
+        if let Some(fixture) = &options.fixture {
             let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(fixture);
             run(Command::new("tar").arg("-xzSf").arg(archive).arg("-C").arg(dir.path())).ok();
         }
@@ -284,7 +287,11 @@ impl Cluster {
         let (metas, stores) = (none(options.metas), none(options.stores));
         let mut cluster = Cluster { options, address, dir, metas, stores };
         let has_authority = cluster.options.fixture.is_some() && cluster.meta_dir(0).join("authority.pem").exists();
-        (0..cluster.metas.len()).for_each(|number| cluster.start_meta(number));
+        let lost = cluster.options.lost_meta;
+        if lost.is_some() {
+            (0..cluster.metas.len()).for_each(|number| forget_location(&cluster.meta_dir(number)));
+        }
+        (0..cluster.metas.len()).filter(|number| Some(*number) != lost).for_each(|number| cluster.start_meta(number));
         if has_authority {
             // The storage nodes of a fixture have no certificates. They get new ones with these credentials.
             wait_until("the metadata nodes have saved credentials", || cluster.try_status().is_some());
@@ -602,6 +609,16 @@ fn wait_for_end(child: Option<Child>) -> Option<i32> {
     let mut node = child.expect("the node runs");
     wait_until("the node ends", || node.try_wait().expect("it can be asked").is_some());
     node.wait().expect("it has ended").code()
+}
+
+/// Lets an unpacked data directory count as the original. A metadata node in a copy would wait for all its peers.
+fn forget_location(meta_dir: &Path) {
+    let path = meta_dir.join("node");
+    let text = std::fs::read_to_string(&path).expect("reads the identity");
+    let is_kept = |line: &&str| !line.starts_with("place ") && !line.starts_with("checksum ");
+    let body: String = text.split_inclusive('\n').filter(is_kept).collect();
+    let checksum = crc32c::crc32c(body.as_bytes());
+    std::fs::write(path, format!("{body}checksum {checksum:08x}\n")).expect("writes the identity");
 }
 
 fn kill(child: Option<Child>) {

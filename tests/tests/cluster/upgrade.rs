@@ -10,17 +10,32 @@ use rustix::process::{getegid, geteuid};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 use std::io::Read;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use torchfs_core::cache::Cache;
 use torchfs_core::data::{Sampler, Source};
-use torchfs_core::meta::{Attr, FileKind, XattrName};
+use torchfs_core::meta::{Attr, FORMAT_LEVEL, FileKind, XattrName};
 use torchfs_core::{Client, EpochOrder, InodeId};
+use torchfs_meta::kv::{DamagePolicy, Durability, END, FjallEngine, KvEngine, StoreOptions};
+use torchfs_meta::raft::StateStore;
 use torchfs_tests::{Cluster, ClusterOptions, GatewayProcess, Mount, binary, exit, fuse_or_skip, run, wait_until};
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
+
+/// The metadata node that some tests do not start.
+const LOST_META: usize = 2;
 
 /// A cluster of the first format level.
 const FIXTURE: &str = "format-1-d9b5c61.tar.gz";
+
+/// A cluster whose logs have acknowledged entries that its states lack.
+const LEVEL_6: &str = "format-6-ced2baa1.tar.gz";
+
+/// The format level of 0.7, to which a quorum raises a cluster.
+const ROLLBACK_LEVEL: u32 = 13;
 
 /// A cluster with certificates, and the cache of a mount.
 struct RecordedRelease {
@@ -91,9 +106,17 @@ fn script(name: &str) -> Command {
     python
 }
 
-fn cluster(fixture: &'static str) -> Cluster {
-    let fixture = Some(fixture);
-    Cluster::start_with(ClusterOptions { stores: 4, ec: "2+1", fixture, ..ClusterOptions::default() })
+fn options(archive: &str) -> ClusterOptions {
+    ClusterOptions { stores: 4, ec: "2+1", fixture: Some(archive.to_owned()), ..ClusterOptions::default() }
+}
+
+fn cluster(archive: &str) -> Cluster {
+    Cluster::start_with(options(archive))
+}
+
+/// The text file beside an archive.
+fn listing(archive: &str) -> String {
+    std::fs::read_to_string(Path::new(FIXTURES).join(archive.replace(".tar.gz", ".txt"))).expect("reads")
 }
 
 async fn list_tree(client: &Client) -> String {
@@ -167,39 +190,117 @@ async fn assert_new_data_survives_a_crash(cluster: &mut Cluster, client: &Client
 #[ignore = "long tier"]
 async fn everything_of_level_1_is_there() {
     let mut cluster = cluster(FIXTURE);
-    // A storage node that starts before the cluster has its authority registers without a certificate.
+    wait_for_certificates(&cluster);
+    assert_whole(&mut cluster, &listing(FIXTURE), "cache", "unsaved (").await;
+}
+
+/// A storage node that starts before the cluster has its authority registers without a certificate.
+fn wait_for_certificates(cluster: &Cluster) {
     wait_until("the storage nodes have certificates", || {
         (0..4).all(|store| cluster.store_dir(store).join("credentials.pem").exists())
     });
     // A node uses its certificate only when that file is on the disk.
     wait_until("all storage nodes answer", || cluster.torchfs(["fsck"]).code == Some(0));
-    assert_whole(&mut cluster, include_str!("../../fixtures/format-1-d9b5c61.txt"), "cache", "unsaved (").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn everything_of_levels_2_to_5_is_there() {
-    assert_level_is_whole("format-2-ced2baa1.tar.gz", include_str!("../../fixtures/format-2-ced2baa1.txt")).await;
-    assert_level_is_whole("format-3-ced2baa1.tar.gz", include_str!("../../fixtures/format-3-ced2baa1.txt")).await;
-    assert_level_is_whole("format-4-ced2baa1.tar.gz", include_str!("../../fixtures/format-4-ced2baa1.txt")).await;
-    assert_level_is_whole("format-5-ced2baa1.tar.gz", include_str!("../../fixtures/format-5-ced2baa1.txt")).await;
+    for level in 2..=5 {
+        assert_level_is_whole(&format!("format-{level}-ced2baa1.tar.gz")).await;
+    }
 }
 
 /// Only the logs have an overwrite, the creation of a file, and a commit to it. With the rules of level 7, the overwrite
 /// would take the inode number that the commit names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quorum_replays_a_log_of_level_6_with_the_rules_of_that_level() {
+    let (mut cluster, client) = assert_whole_without_a_metadata_node(LEVEL_6).await;
+
+    cluster.start_meta(LOST_META);
+    wait_for_latest_level(&client).await;
+    assert_new_data_survives_a_crash(&mut cluster, &client).await;
+}
+
+#[test]
+fn the_states_of_level_6_lack_a_file_of_their_logs() {
+    let directory = tempfile::tempdir().expect("a directory");
+    run(Command::new("tar").arg("-xzSf").arg(Path::new(FIXTURES).join(LEVEL_6)).arg("-C").arg(directory.path())).ok();
+    assert!(listing(LEVEL_6).contains("/scratch/only in the log: File"));
+
+    let options = StoreOptions {
+        cache_bytes: 4 << 20,
+        memtable_bytes: 4 << 20,
+        durability: Durability::Process,
+        damage: DamagePolicy::Refuse,
+    };
+    for node in ["meta-1", "meta-2", "meta-3"].map(|node| directory.path().join(node)) {
+        let store = FjallEngine.open(&node.join("state"), &options).expect("opens");
+        let state = StateStore::open(store, &node.join("snapshots")).expect("opens");
+        let records = state.view().expect("a view").scan(&[], &END, usize::MAX).expect("scans");
+        let has_entry = |name: &str| records.iter().any(|(key, _)| key.ends_with(name.as_bytes()));
+        assert_eq!(state.format_level(), 6);
+        assert!(has_entry("large.bin") && !has_entry("only in the log"), "{}", node.display());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
-async fn a_log_of_level_6_is_replayed_with_the_rules_of_that_level() {
-    assert_level_is_whole("format-6-ced2baa1.tar.gz", include_str!("../../fixtures/format-6-ced2baa1.txt")).await;
+async fn each_fixture_is_whole_without_one_of_its_metadata_nodes() {
+    let names = std::fs::read_dir(FIXTURES).expect("lists").map(|entry| entry.expect("lists").file_name());
+    let names = names.map(|name| name.into_string().expect("UTF-8"));
+    let archives: Vec<String> = names.filter(|name| name.ends_with(".tar.gz")).collect();
+    assert_eq!(archives.len(), ROLLBACK_LEVEL as usize);
+
+    // That of level 6 has a test of its own.
+    for archive in archives.iter().filter(|archive| *archive != LEVEL_6) {
+        assert_whole_without_a_metadata_node(archive).await;
+    }
+}
+
+/// The others raise the level to that of 0.7 before they serve, and no further.
+async fn assert_whole_without_a_metadata_node(archive: &str) -> (Cluster, Client) {
+    let cluster = Cluster::start_with(ClusterOptions { lost_meta: Some(LOST_META), ..options(archive) });
+    if archive == FIXTURE {
+        wait_for_certificates(&cluster);
+    }
+    let client = cluster.client_builder().connect().await.expect("connects");
+    // No origin serves its lazy file.
+    if client.stat("/lazy").await.is_ok() {
+        cluster.torchfs(["rm", "-r", "/lazy"]).ok();
+    }
+
+    assert_eq!(list_tree(&client).await, listing(archive), "{archive}");
+    client.write_file("/scratch/written by a quorum", "new").await.expect("writes");
+    assert_eq!(client.meta().format_level().await.expect("answers"), ROLLBACK_LEVEL, "{archive}");
+    (cluster, client)
+}
+
+async fn wait_for_latest_level(client: &Client) {
+    let raised = async {
+        while client.meta().format_level().await.expect("answers") < FORMAT_LEVEL {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), raised).await.expect("the format level is raised");
+}
+
+#[test]
+fn a_format_level_below_13_is_refused_before_the_data_directory_is_made() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let data = directory.path().join("meta");
+    let args = ["meta", "--id", "1", "--listen", "127.0.0.1:0", "--format-level", "12", "--data"];
+    let refusal = run(Command::new(binary()).args(args).arg(&data)).failed_with(exit::USAGE);
+    assert!(refusal.contains("not at 12: use 13"), "{refusal}");
+    assert!(!data.exists());
 }
 
 /// For the fixtures without a cache.
-async fn assert_level_is_whole(archive: &'static str, listing: &str) {
+async fn assert_level_is_whole(archive: &str) {
     let mut cluster = cluster(archive);
     let client = cluster.client_builder().connect().await.expect("connects");
-    assert_eq!(list_tree(&client).await, listing, "{archive}");
-    // Quotas need a later level, and a count of all entries.
-    wait_until("the level is raised", || cluster.torchfs(["quota", "set", "/", "--bytes", "1T"]).code == Some(0));
+    assert_eq!(list_tree(&client).await, listing(archive), "{archive}");
+    wait_until("all entries are counted", || cluster.torchfs(["quota", "set", "/", "--bytes", "1T"]).code == Some(0));
     assert_usage_equals_a_walk(&client, b"/").await;
     assert_new_data_survives_a_crash(&mut cluster, &client).await;
 }
@@ -527,23 +628,21 @@ fn upgrade_metadata_node(cluster: &mut Cluster, number: usize) {
     });
 }
 
-/// The order of docs/operations/upgrading.md. Until the last metadata node is upgraded, the cluster works like d9b5c61.
+/// The order of docs/operations/upgrading.md. Until the last metadata node is upgraded, the cluster has the level of 0.7.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn a_running_cluster_is_upgraded_node_by_node() {
-    let options = ClusterOptions { stores: 4, ec: "2+1", fixture: Some(FIXTURE), ..ClusterOptions::default() };
-    let first_release = ["--format-level", "1"].map(str::to_owned).to_vec();
-    let mut cluster = Cluster::start_with(ClusterOptions { meta_args: first_release, ..options });
+    let meta_args = vec!["--format-level".to_owned(), ROLLBACK_LEVEL.to_string()];
+    let mut cluster = Cluster::start_with(ClusterOptions { meta_args, ..options(LEVEL_6) });
     let client = cluster.client_builder().connect().await.expect("connects");
     let expected = list_tree(&client).await;
     let busy = BusyClient::start(client.clone());
 
     for number in 0..3 {
-        // A function of a later release.
-        assert_ne!(cluster.torchfs(["node", "drain", "1", "--cancel"]).code, Some(0));
+        assert_eq!(client.meta().format_level().await.expect("answers"), ROLLBACK_LEVEL);
         upgrade_metadata_node(&mut cluster, number);
     }
-    wait_until("the new format is used", || cluster.torchfs(["node", "drain", "1", "--cancel"]).code == Some(0));
+    wait_for_latest_level(&client).await;
     for number in 0..4 {
         cluster.kill_store(number);
         cluster.start_store(number);
@@ -565,20 +664,12 @@ async fn a_running_cluster_is_upgraded_node_by_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
 async fn a_busy_cluster_of_0_2_gets_the_totals_of_a_walk() {
-    let meta_args = ["--format-level", "8"].map(str::to_owned).to_vec();
-    let options = ClusterOptions { stores: 4, ec: "2+1", fixture: Some(RELEASE_0_2.archive), ..Default::default() };
-    let mut cluster = Cluster::start_with(ClusterOptions { meta_args, ..options });
+    let cluster = cluster(RELEASE_0_2.archive);
     let client = cluster.client_builder().connect().await.expect("connects");
-    assert_usage_equals_a_walk(&client, b"/").await;
     let busy = BusyClient::start(client.clone());
     let set_quota = ["quota", "set", "/", "--bytes", "1T"];
-    for number in 0..3 {
-        let text = cluster.torchfs(set_quota).failed_with(exit::FAILED);
-        assert!(text.contains("level 8"), "{text}");
-        upgrade_metadata_node(&mut cluster, number);
-    }
     wait_until("all entries are counted", || cluster.torchfs(set_quota).code == Some(0));
-    assert!(busy.stop().await > 0);
+    busy.stop().await;
 
     let root = client.quotas().await.expect("lists").remove(0);
     assert_eq!((root.bytes, root.files), assert_usage_equals_a_walk(&client, b"/").await);

@@ -412,24 +412,6 @@ fn a_refused_queue_is_saved_when_the_cache_disk_takes_it_again() {
     run(cluster.command(["umount"]).arg(mount.path())).ok();
 }
 
-#[test]
-#[ignore = "long tier"]
-fn a_cluster_of_an_earlier_format_asks_for_the_upgrade() {
-    let meta_args = ["--format-level", "7"].map(str::to_owned).to_vec();
-    let cluster = Cluster::start_with(ClusterOptions { meta_args, ..ClusterOptions::small() });
-    let refused = cluster.torchfs(["policy", "set", "/", "--write-back"]);
-    assert_ne!(refused.code, Some(0));
-    for part in ["level 7", "every metadata node", "--format-level"] {
-        assert!(refused.stderr.contains(part), "{}", refused.stderr);
-    }
-    assert!(!cluster.torchfs(["policy", "get", "/"]).ok().contains("write-back is on"));
-    if fuse_or_skip() {
-        let mount = Mount::start(&cluster, "mnt");
-        shell(mount.path(), "echo content > file; sync .").ok();
-        assert_eq!(cluster.torchfs(["cat", "/file"]).ok(), "content\n");
-    }
-}
-
 /// Writes ten files. With a second argument, it sets their attributes before the close, as tar(1) does.
 const ARCHIVER: &str = "
 import os, sys

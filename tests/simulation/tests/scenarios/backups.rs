@@ -23,8 +23,6 @@ use tracing::instrument::WithSubscriber;
 enum LinkFault {
     /// The first answer with each part is lost, which takes 15 seconds.
     Slow,
-    /// The leader runs a release that knows no streams.
-    EarlierLeader,
     /// No part after the first one arrives.
     Stalls,
     /// A new leader answers each request after the first one.
@@ -70,7 +68,6 @@ impl MetaStore for FaultyLink {
         let MembersRequest::Backup { offset, .. } = request else { return self.store.change_members(request).await };
         let is_first = offset == u64::MAX;
         match self.fault {
-            LinkFault::EarlierLeader if is_first => Err(Error::new(ErrorKind::Stale, "unknown backup")),
             LinkFault::Elections if !is_first => Err(Error::new(ErrorKind::Stale, "unknown backup")),
             LinkFault::Stalls if !is_first => Err(Error::new(ErrorKind::Timeout, "no answer")),
             LinkFault::Slow if self.last_offset.swap(offset, Relaxed) != offset => {
@@ -136,7 +133,7 @@ fn a_backup_without_progress_fails_and_leaves_the_last_one() {
     scenario(async {
         let (cluster, session, file) = large_cluster().await;
         let before = names(&session).await;
-        backup::save(&FaultyLink::new(&session, LinkFault::EarlierLeader), &file).await.expect("saves");
+        backup::save(&**session.store(), &file).await.expect("saves");
         mkdir(&session, "later").await;
 
         let began = Instant::now();

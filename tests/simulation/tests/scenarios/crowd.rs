@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL_0_4, IfExists, MetaOp};
+use torchfs_core::meta::{ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, IfExists, MetaOp};
 use torchfs_core::settings::{BATCH_OPS_MAX, LEASE_IDLE};
 use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, UploadOptions};
 use torchfs_meta::MetaSettings;
@@ -188,45 +188,42 @@ fn a_reader_without_a_lease_sends_one_request_for_a_batch_and_sees_each_change()
 
 #[test]
 #[ignore = "long tier"]
-fn a_reader_with_a_scope_sees_each_change_without_a_lease_also_at_the_format_level_before() {
+fn a_reader_with_a_scope_sees_each_change_without_a_lease() {
     scenario(async {
-        for format_level in [FORMAT_LEVEL_0_4 - 1, FORMAT_LEVEL_0_4] {
-            let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
-            let settings = MetaSettings { format_level, lease: Duration::ZERO, ..MetaSettings::default() };
-            let cluster =
-                TestCluster { authority: Some(authority.clone()), profile: PROFILE, ..TestCluster::new(1, settings) };
-            let mut cluster = cluster.started().await;
-            cluster.wait_for_format_level(format_level).await;
-            let admin = KnownCluster::administered(&authority, cluster.addrs()).expect("issues");
-            cluster.keyring().save(&admin).expect("saves");
-            cluster.add_stores(2).await;
-            let mut crowd = Crowd::on(cluster).await;
-            let (access, options) = (ClientAccess::ReadWrite, TokenOptions::default().write("/data"));
-            let token = create_token_with(&crowd.writer, TokenGrant::Client(access), 100 * LEASE_IDLE, &options).await;
-            let (credentials, _) = join(&token.expect("creates"), Role::Client(access)).await.expect("joins");
-            let keyring = Keyring::at(crowd.cluster.directory.path().join("team"));
-            keyring.save(&KnownCluster { credentials, metadata_addrs: crowd.cluster.addrs() }).expect("saves");
-            crowd.add_readers(1, keyring).await;
-            for _ in 0..30 {
-                sleep(STEP).await;
-                // Earlier nodes are asked with watches, which do not count as queries.
-                assert_eq!(crowd.read_all().await, [u64::from(format_level == FORMAT_LEVEL_0_4)]);
-            }
-            crowd.remove_and_read(0).await;
+        let authority = Arc::new(CertificateAuthority::create(ClusterId(0xc1)).expect("creates"));
+        let settings = MetaSettings { lease: Duration::ZERO, ..MetaSettings::default() };
+        let cluster =
+            TestCluster { authority: Some(authority.clone()), profile: PROFILE, ..TestCluster::new(1, settings) };
+        let mut cluster = cluster.started().await;
+        cluster.wait_for_format_level(FORMAT_LEVEL).await;
+        let admin = KnownCluster::administered(&authority, cluster.addrs()).expect("issues");
+        cluster.keyring().save(&admin).expect("saves");
+        cluster.add_stores(2).await;
+        let mut crowd = Crowd::on(cluster).await;
+        let (access, options) = (ClientAccess::ReadWrite, TokenOptions::default().write("/data"));
+        let token = create_token_with(&crowd.writer, TokenGrant::Client(access), 100 * LEASE_IDLE, &options).await;
+        let (credentials, _) = join(&token.expect("creates"), Role::Client(access)).await.expect("joins");
+        let keyring = Keyring::at(crowd.cluster.directory.path().join("team"));
+        keyring.save(&KnownCluster { credentials, metadata_addrs: crowd.cluster.addrs() }).expect("saves");
+        crowd.add_readers(1, keyring).await;
+        for _ in 0..30 {
+            sleep(STEP).await;
+            assert_eq!(crowd.read_all().await, [1]);
+        }
+        crowd.remove_and_read(0).await;
 
-            // The removal is behind more changes than one answer has, and the scope hides them.
-            sleep(2 * LEASE_IDLE).await;
-            for part in 0..5 {
-                crowd.import(part, BATCH_OPS_MAX).await;
-            }
-            crowd.remove_and_read(1).await;
-            let client = crowd.readers[0].meta();
-            let query = ExtendedQuery::Changes { client: client.client(), seen: client.seen() };
-            crowd.import(5, 1).await;
-            match client.store().query_extended(query).await {
-                Ok(ExtendedAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
-                other => assert!(format_level < FORMAT_LEVEL_0_4 && other.is_err(), "{other:?}"),
-            }
+        // The removal is behind more changes than one answer has, and the scope hides them.
+        sleep(2 * LEASE_IDLE).await;
+        for part in 0..5 {
+            crowd.import(part, BATCH_OPS_MAX).await;
+        }
+        crowd.remove_and_read(1).await;
+        let client = crowd.readers[0].meta();
+        let query = ExtendedQuery::Changes { client: client.client(), seen: client.seen() };
+        crowd.import(5, 1).await;
+        match client.store().query_extended(query).await {
+            Ok(ExtendedAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
+            other => panic!("{other:?}"),
         }
     });
 }

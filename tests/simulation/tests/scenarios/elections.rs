@@ -12,9 +12,8 @@ use torchfs_meta::kv::{END, KeyValue};
 use torchfs_meta::raft::Compaction;
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_protocol::meta::{
-    Allocate, ChangedObject, Command, ContentChange, FORMAT_LEVEL_VERSIONS, FileLock, IfExists, InternalOp, LockAction,
-    LockMode, LockOwner, MetaOp, MetaQuery, MetaSession, MetaStore, NewInode, NewKind, NodeState, OpReply, RenameMode,
-    SetTime, Timestamp,
+    Allocate, ChangedObject, Command, ContentChange, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
+    MetaOp, MetaQuery, MetaSession, MetaStore, NewInode, NewKind, NodeState, OpReply, RenameMode, SetTime, Timestamp,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, MetaId, NodeId, NodeUuid, RequestId};
@@ -196,27 +195,19 @@ fn every_outcome_reaches_the_caller() {
 #[test]
 #[ignore = "long tier"]
 fn everything_that_is_old_enough_is_collected_at_once() {
-    scenario(async {
-        let now = MetaSettings::default().format_level;
-        // This also works while one metadata node runs an earlier release.
-        tokio::join!(collects_everything(1), collects_everything(now));
-    });
+    scenario(collects_everything());
 }
 
-async fn collects_everything(format_level: u32) {
+async fn collects_everything() {
     let settings = MetaSettings {
         garbage_grace: Duration::from_secs(1),
         collect_interval: Duration::from_secs(6),
         open_files_expiry: Duration::from_secs(1),
-        format_level,
         ..MetaSettings::default()
     };
     let cluster = TestCluster::start(1, settings).await;
     let session = cluster.session().await;
-    if format_level >= FORMAT_LEVEL_VERSIONS {
-        cluster.wait_for_format_level(format_level).await;
-        keep_no_versions(&session).await;
-    }
+    keep_no_versions(&session).await;
     let mut made = Vec::new();
     for batch in 0..5 {
         let ops = (0..500).map(|number| mkdir_op(&format!("{batch}-{number}"))).collect();
@@ -502,7 +493,7 @@ fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_upgrad
         // This is the leader, so the other nodes elect a new one.
         let old = cluster.leader().await;
         cluster.stop(old).await;
-        cluster.settings = MetaSettings { format_level: 1, ..latest };
+        cluster.settings = MetaSettings { format_level: 13, ..latest };
         cluster.restart(old).await;
         let state = async || {
             let status = session.status().await.expect("status");
@@ -531,7 +522,7 @@ fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_upgrad
 fn a_new_cluster_has_the_format_level_of_its_oldest_node_from_the_start() {
     scenario(async {
         let latest = MetaSettings::default();
-        for (format_level, delay_ms) in [(latest.format_level, 0), (latest.format_level, 1050), (8, 1150), (1, 0)] {
+        for (format_level, delay_ms) in [(latest.format_level, 0), (latest.format_level, 1050), (13, 1150), (13, 0)] {
             let mut cluster = TestCluster { is_insecure: true, ..TestCluster::new(3, latest) };
             cluster.restart(MetaId(1)).await;
             cluster.restart(MetaId(2)).await;
@@ -550,26 +541,27 @@ fn a_new_cluster_has_the_format_level_of_its_oldest_node_from_the_start() {
     });
 }
 
-/// Metadata nodes are upgraded one after the other. Until the last one is upgraded, all of them apply entries as the
-/// earlier release does.
+/// Metadata nodes are upgraded one after the other. Until the last one is upgraded, all of them apply entries as 0.7
+/// does.
 #[test]
 #[ignore = "long tier"]
 fn a_rolling_upgrade_changes_the_format_level_when_every_node_has_the_new_release() {
     scenario(async {
         let latest = MetaSettings::default();
-        let mut cluster = TestCluster::start(3, MetaSettings { format_level: 1, ..latest }).await;
+        let mut cluster = TestCluster::start(3, MetaSettings { format_level: 13, ..latest }).await;
+        cluster.wait_for_format_level(13).await;
         let session = cluster.session().await;
         let ids: Vec<_> = cluster.peers.keys().copied().collect();
         for (upgraded, &id) in ids.iter().enumerate() {
             let levels: Vec<u32> = cluster.nodes.values().map(|node| node.state().format_level()).collect();
-            assert_eq!(levels, [1; 3], "{upgraded} nodes are upgraded");
+            assert_eq!(levels, [13; 3], "{upgraded} nodes are upgraded");
             cluster.stop(id).await;
             cluster.settings = latest;
             cluster.restart(id).await;
             mkdir(&session, &format!("upgraded-{id}")).await;
             let begin = Instant::now();
             let reports = |node: &torchfs_meta::MetaNode| node.consensus().reports().peers().remove(&id);
-            let is_known = |node| reports(node).is_none_or(|last| last.report.is_ok_and(|last| last.format_level > 1));
+            let is_known = |node| reports(node).is_none_or(|last| last.report.is_ok_and(|last| last.format_level > 13));
             while !cluster.nodes.values().all(is_known) {
                 assert!(begin.elapsed() < PATIENCE, "the new release is not reported");
                 tokio::time::sleep(Duration::from_millis(20)).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::maintenance::confirming_transfer;
-use torchfs_core::meta::{FORMAT_LEVEL, MembersRequest};
+use torchfs_core::meta::{FORMAT_LEVEL, MembersReply, MembersRequest};
 use torchfs_core::{Client, ErrorKind, InodeId, MetaId, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
 use torchfs_transfer::{CompactOptions, Progress, RecodeReport, TreeOptions, compact_tree, copy_tree, recode_tree};
@@ -242,14 +242,13 @@ fn a_backup_counts_once_its_client_has_confirmed_it() {
         let age = async || rig.client.meta().overview().await.expect("answers").backup.map(|backup| backup.age_seconds);
         let store = rig.client.meta().store();
         backup::save(&**store, &rig.cluster.directory.path().join("missing/backup")).await.expect_err("cannot write");
-        store
-            .change_members(MembersRequest::Backup { transfer: confirming_transfer(1), offset: 0 })
-            .await
-            .expect("sends all");
+        let request = |offset| MembersRequest::Backup { transfer: confirming_transfer(1), offset };
+        let first = store.change_members(request(u64::MAX)).await.expect("sends all");
+        let MembersReply::Backup(part) = first else { panic!("{first:?}") };
         assert_eq!(age().await, None);
 
-        store.change_members(MembersRequest::Backup { transfer: 2, offset: 0 }).await.expect("sends all");
-        assert!(age().await.is_some(), "a client of release 0.5 confirms nothing");
+        store.change_members(request(part.total_bytes)).await.expect("confirms");
+        assert!(age().await.is_some());
     });
 }
 

@@ -221,16 +221,13 @@ fn the_first_node_admits_the_others_before_a_majority_exists() {
     });
 }
 
-/// Starts three nodes as the previous release, and upgrades them.
+/// Starts three nodes without certificates, and restarts them without `--insecure`.
 async fn upgraded() -> TestCluster {
-    let latest = MetaSettings::default();
-    let mut cluster = TestCluster::start(3, MetaSettings { format_level: 3, ..latest }).await;
+    let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
     mkdir(&cluster.session().await, "before").await;
-    (cluster.settings, cluster.is_insecure) = (latest, false);
-    for id in cluster.peers.keys().copied().collect::<Vec<_>>() {
-        cluster.stop(id).await;
-        cluster.restart(id).await;
-    }
+    cluster.stop_all().await;
+    cluster.is_insecure = false;
+    let cluster = cluster.started().await;
     let has_certificate = |node: &MetaNode| node.security().borrow().tls.is_some();
     until("all nodes have certificates", async || cluster.nodes.values().all(has_certificate)).await;
     cluster
@@ -247,7 +244,7 @@ fn an_upgraded_cluster_gets_certificates_and_then_ends_plain_access() {
         let (uuid, domain) = (NodeUuid(7), FailureDomain::default());
         let register = MetaOp::Register { uuid, addr: "n1:1".to_owned(), domain, capacity_bytes: 1 << 30 };
         plain.apply(register).await.expect("registers");
-        join(&cluster, Role::Store(uuid), None, Peer::Plain).await.expect("a storage node of the earlier release");
+        join(&cluster, Role::Store(uuid), None, Peer::Plain).await.expect("a registered storage node");
         denied(join(&cluster, Role::Store(NodeUuid(8)), None, Peer::Plain).await, "without a token");
 
         let file = cluster.data(ids[0]).join("authority.pem");
