@@ -1,4 +1,4 @@
-"""What a single change costs: with and without the totals of quotas, and beside idle agents."""
+"""What a single change costs: alone, and beside idle agents."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from options import MIB, parse_flags
 from runs import Figures, alternate, column, ratios, with_spread
 from work import IS_TINY, MEMORY, print_head, print_row, scaled, start_cluster
 
-# The last format level without the totals of directories.
-LEVEL_BEFORE_QUOTAS = 8
 # More than the leader has leases for.
 AGENTS = scaled(260)
 # An agent stops watching for changes 30 s after its last use.
@@ -33,18 +31,14 @@ def create(cluster: Any) -> Figures:
 
 
 def measure_creates(flags: argparse.Namespace) -> None:
-    clusters = {}
-    for name, options in {"TorchFS": [], "without totals": ["--format-level", LEVEL_BEFORE_QUOTAS]}.items():
-        clusters[name] = start_cluster(meta_options=options)
-        clusters[name].mount("mount")
-    results = alternate(flags, "single creates", {name: partial(create, cluster) for name, cluster in clusters.items()})
-    print_head("single creates", *results, "ratio")
+    cluster = start_cluster()
+    cluster.mount("mount")
+    runs = alternate(flags, "single creates", {"TorchFS": partial(create, cluster)})["TorchFS"]
+    print_head("single creates", "TorchFS")
     for name, title in {"creates": "creates/s", "us": "all nodes, µs per create"}.items():
-        cells = [with_spread(column(runs, name)) for runs in results.values()]
-        print_row(title, *cells, with_spread(ratios(results["TorchFS"], results["without totals"], name)))
-    for cluster in clusters.values():
-        cluster.close()
-        cluster.end(keep_logs=False)
+        print_row(title, with_spread(column(runs, name)))
+    cluster.close()
+    cluster.end(keep_logs=False)
 
 
 def make_directories(cluster: Any) -> Figures:
