@@ -30,6 +30,8 @@ class RecordedMount(Mount):
         (own / "schedule").touch()
 
     def announce(self, header, lines):
+        if "loop_time" in header:
+            return
         super().announce(header, lines)
         self.texts.append(Path(self.point, ".torchfs", "schedule").read_text())
 
@@ -39,6 +41,12 @@ class RecordedMount(Mount):
         return [(json.loads(header), [self._index(*entry.split("/", 1)) for entry in entries])
                 for header, *entries in map(str.splitlines, self.texts)]
 
+    @property
+    def epochs(self):
+        """The orders that have entries. Their headers lack what names the reader."""
+        return [({key: value for key, value in header.items() if key not in ("name", "until", "begins")}, entries)
+                for header, entries in self.orders if entries]
+
     def _index(self, folder, path):
         if folder not in self._indices:
             self._indices[folder] = {path: index for index, path in enumerate(listing(Path(self.point, folder)))}
@@ -46,7 +54,7 @@ class RecordedMount(Mount):
 
     def final(self):
         """The order of each epoch that counts in the end: the last one announced for it."""
-        return {header["epoch"]: entries for header, entries in self.orders}
+        return {header["epoch"]: entries for header, entries in self.epochs}
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -73,12 +81,6 @@ def frozen_libraries():
     """Otherwise each collection visits the objects of all libraries, and in a forked worker also copies their pages."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(autouse=True)
-def alone(monkeypatch):
-    """As torchrun says it where one rank is on each machine."""
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
 
 
 @pytest.fixture

@@ -19,11 +19,9 @@ class LoggingMount(Mount):
         self.log = Path(point, "log")
         self.log.touch()
 
-    def announced(self):
-        return {"names": 0}
-
     def announce(self, header, lines):
-        self.note({**header, "lines": list(lines)})
+        if "loop_time" not in header:
+            self.note({**header, "lines": list(lines)})
 
     def note(self, event):
         with self.log.open("a") as log:
@@ -62,14 +60,11 @@ class LoggingMount(Mount):
 
 
 class RangeMount(LoggingMount):
-    """It also accepts ranges."""
+    """For orders with ranges."""
 
     def __init__(self, point):
         super().__init__(point)
-        Path(point, ".torchfs", "schedule").write_text(json.dumps(self.announced()))
-
-    def announced(self):
-        return {"names": 0, "ranges": True}
+        Path(point, ".torchfs", "schedule").touch()
 
     def ranges(self):
         """`(path, offset, length)` for each entry of the first epoch, or `(path,)` for a whole file."""

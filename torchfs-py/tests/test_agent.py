@@ -18,6 +18,7 @@ from agents import kill, pid_of
 
 import torchfs
 from torchfs._client.agent import Agent
+from torchfs._client.connection import Connection
 from torchfs._client.handles import OpenFile, Upload, put
 from torchfs._client.program import find_program
 
@@ -236,6 +237,19 @@ def test_the_program_is_found_by_variable_then_beside_python_then_in_path(tmp_pa
         assert script(tmp_path / directory / "torchfs", "") == find_program()
     monkeypatch.setenv("TORCHFS_BIN", script(tmp_path / "other", ""))
     assert find_program() == str(tmp_path / "other")
+
+
+def test_an_agent_before_0_7_is_refused_with_the_remedy(agent, monkeypatch):
+    receive = Connection.receive
+
+    def as_of_0_6(connection):
+        answer = receive(connection)
+        return {**answer, "version": "0.6.0", "capabilities": [it for it in answer["capabilities"] if it != "dropped_datasets"]}
+
+    monkeypatch.setattr(Connection, "receive", as_of_0_6)
+    with pytest.raises(OSError, match="torchfs 0.6.0 is too old.*`torchfs agent stop`") as raised:
+        Agent(agent.meta).stat("/")
+    assert raised.value.errno == errno.EPROTO
 
 
 @pytest.mark.parametrize("text, reason", [

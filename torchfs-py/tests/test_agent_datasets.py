@@ -6,7 +6,6 @@ import json
 import pickle
 import random
 import tarfile
-from contextlib import nullcontext
 from pathlib import Path
 
 import fsspec
@@ -14,10 +13,9 @@ import pytest
 from agents import kill, private_agent
 from programs import run_ranks
 from torch.utils.data import ConcatDataset, DataLoader, Subset
-from urls import new_directory, orders_named, pretend_release, sent_requests
+from urls import new_directory, orders_named, sent_requests
 
 import torchfs
-from torchfs._client.connection import Connection
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._datasets import line_records, tar_index
 from torchfs._datasets.agent_dataset import AgentDataset
@@ -170,21 +168,6 @@ def test_scans_beyond_their_share_of_memory_leave_unless_a_program_has_them(node
         dropped = [opened(f"dropped{number}").id for number in range(4)]
         assert is_kept(held.id)
         assert not any(map(is_kept, [small, *dropped[:2]]))
-
-
-@pytest.mark.parametrize("make", KINDS.values())
-def test_an_agent_of_an_earlier_release_takes_over(make, local, root, monkeypatch):
-    records = make(f"{root}/records")
-    send = Connection.send
-
-    def without_datasets(connection, header, *rest):
-        send(connection, {key.replace("dataset", "unknown"): value for key, value in header.items()}, *rest)
-
-    monkeypatch.setattr(Connection, "send", without_datasets)
-    pretend_release(monkeypatch, "0.4.0")
-    for get in (lambda: records), (lambda: make(f"{root}/records")):
-        with pytest.warns(RuntimeWarning, match="too old") if "@" in root else nullcontext():
-            assert samples(get()) == samples(make(local / "records"))
 
 
 @pytest.mark.parametrize("is_changed", [False, True])

@@ -45,12 +45,14 @@ def data(train):
 
 @pytest.fixture
 def told(mount, monkeypatch):
-    """Makes the mount one that follows names. Returns a function for its texts: label, epoch, whether it begins, indices."""
+    """Returns a function for the texts of the mount: label, epoch, whether it begins, indices."""
     plain = Mount.announce
     # As in a new process, where no name is taken.
     monkeypatch.setattr(orders, "_claims", {})
 
     def record(self, header, lines):
+        if "loop_time" in header:
+            return
         plain(self, header, lines)
         if self.point == mount.point:
             mount.texts.append(Path(mount.point, ".torchfs/schedule").read_text())
@@ -145,10 +147,19 @@ def test_a_thread_may_read(data, told):
     assert told() == [("train", 0, True, samples)]
 
 
-def test_an_older_mount_gets_orders_without_names(data, mount):
-    loader = announce(DataLoader(data, 4, shuffle=True), mount=mount)
-    epochs = [read(loader) for _ in range(2)]
-    assert mount.orders == [({"epoch": epoch, "workers": 1, "batch_size": 4}, epochs[epoch]) for epoch in range(2)]
+@pytest.mark.parametrize("wraps", [False, True])
+def test_a_mount_before_0_7_gets_one_warning_and_no_order(wraps, data, told, mount):
+    Path(mount.point, ".torchfs/version").write_text("0.6.0\n")
+    with pytest.warns(RuntimeWarning, match="no order is announced: the mount of torchfs 0.6.0 .* is too old") as warned:
+        loader = DataLoader(data, 4, sampler=ScheduledSampler(range(60), data)) if wraps else announce(DataLoader(data, 4))
+        assert [read(loader) for _ in range(2)] == [list(range(60))] * 2
+    assert len(warned) == 1 and not told()
+
+
+def test_a_mount_of_0_7_gets_orders(data, told, mount):
+    Path(mount.point, ".torchfs/version").write_text("0.7.0\n")
+    epoch = read(announce(DataLoader(data, 4)))
+    assert told()[0] == ("train", 0, True, epoch)
 
 
 def test_what_cannot_be_announced_is_told(data, tmp_path):

@@ -5,7 +5,7 @@ import random
 
 import fsspec
 import pytest
-from urls import counted, new_directory, sent_requests
+from urls import counted, new_directory
 
 FILES = {"large": random.Random(2).randbytes(5 << 20), "empty": b"", **{f"d/{number}": b"x" * number for number in range(1, 200)}}
 
@@ -67,13 +67,3 @@ def test_a_missing_source_fails_by_itself(fs, top):
         fs.copy(sources, targets)
     fs.copy(sources, targets, on_error="ignore")
     assert not fs.exists(f"{top}/a") and fs.cat(f"{top}/b") == b"x"
-
-
-def test_an_earlier_agent_gets_requests_that_it_knows(fs, top, monkeypatch):
-    sent = sent_requests(monkeypatch, as_to_earlier_agent=True)
-    fs.copy(f"{top}/source", f"{top}/copy", recursive=True)
-    with fs.transaction:
-        fs.copy(f"{top}/source/large", f"{top}/deferred")
-    assert sum(header["op"] == "copy" for header in sent) == len(FILES)
-    assert_has_files(fs, f"{top}/copy")
-    assert fs.cat(f"{top}/deferred") == FILES["large"]

@@ -19,10 +19,9 @@ import pytest
 import torchvision
 import webdataset
 from torch.utils.data import ConcatDataset, DataLoader
-from urls import counted, new_directory, orders_named, sent_requests
+from urls import counted, new_directory, orders_named
 
 import torchfs
-from torchfs._client import frozen
 from torchfs._client.agent import agent_for
 from torchfs._client.indexes import FrozenDirectory
 
@@ -206,7 +205,7 @@ def test_the_samples_of_a_local_disk_a_mount_and_a_url_agree(tree, dataset):
 
 
 @pytest.mark.parametrize("tree", ["snapshots and links"], indirect=True)
-def test_the_other_views_of_a_tree_with_snapshots(tree, point, monkeypatch):
+def test_the_other_views_of_a_tree_with_snapshots(tree, point):
     local, mounted, url = tree[1]
     assert images(torchfs.ImageFolder, url) == images(torchvision.datasets.ImageFolder, local)
     names = torchfs.listing(local)
@@ -216,12 +215,6 @@ def test_the_other_views_of_a_tree_with_snapshots(tree, point, monkeypatch):
     assert [(each["entries"], each["unknown"]) for each in mount.announced()["epochs"]] == [(len(names), 1)]
     for root in (mounted, url):
         assert torchfs.token_records(f"{root}/a@*/0.bin", 16, "uint8").files == [f"{root}/a@v1/0.bin"]
-    expected = [make(url) for make in DATASETS.values()]
-    sent_requests(monkeypatch, as_to_earlier_agent=True)
-    assert [make(url) for make in DATASETS.values()] == expected and torchfs.listing(url) == names
-    monkeypatch.setattr(frozen, "_ATTRIBUTE", "user.unknown")
-    with pytest.raises(OSError, match="mount is too old"):
-        torchfs.file_dataset(mounted)
 
 
 def test_many_links_take_few_requests_and_are_announced(agent, fs, nodes, tmp_path, no_collection):

@@ -11,7 +11,7 @@ import pytest
 import torch
 from programs import run_ranks
 from transformers import AutoModel, BertConfig, BertModel
-from urls import counted, new_directory, pretend_release, sent_requests
+from urls import counted, new_directory
 
 import torchfs
 from torchfs._url_files import downloads, uploads
@@ -89,29 +89,17 @@ REFUSALS = {
     "own quota": (errno.EDQUOT, "quota", ["quota", "set", "{path}", "--bytes", "100"]),
     "own code": (errno.EBUSY, "`ec` of .*/gone would be lost", ["policy", "set", "{path}/gone", "--ec", "1+1"]),
     "snapshot inside": (errno.EBUSY, "snapshot .*/gone@v1", ["snapshot", "{path}/gone", "v1"]),
-    "earlier agent": (errno.EOPNOTSUPP, "too old", None),
 }
 
 
 @pytest.mark.parametrize("refusal", REFUSALS)
-def test_a_refused_upload_leaves_the_old_directory_and_nothing_else(refusal, agent, fs, nodes, url, new, monkeypatch):
+def test_a_refused_upload_leaves_the_old_directory_and_nothing_else(refusal, agent, fs, nodes, url, new):
     (number, message, command), path = REFUSALS[refusal], url.removeprefix("torchfs://")
-    if command:
-        nodes.run(*(word.format(path=path, parent=os.path.dirname(path)) for word in command))
-    sent_requests(monkeypatch, as_to_earlier_agent=not command)
+    nodes.run(*(word.format(path=path, parent=os.path.dirname(path)) for word in command))
     with pytest.raises(OSError, match=message) as raised:
         torchfs.upload(new, url)
     assert raised.value.errno == number
     assert files_in(torchfs.download(url)) == OLD and names_beside(fs, url) == ["model"]
-
-
-def test_with_an_agent_of_release_0_4_directories_are_exchanged(fs, nodes, url, new, monkeypatch):
-    pretend_release(monkeypatch, "0.4.0")
-    torchfs.upload(new, url)
-    assert files_in(torchfs.download(url)) == NEW and names_beside(fs, url) == ["model"]
-    nodes.run("quota", "set", url.removeprefix("torchfs://"), "--bytes", "1000")
-    with pytest.raises(OSError, match="would be lost"):
-        torchfs.upload(new, url)
 
 
 def test_an_interrupted_upload_makes_no_parents(fs, url, new, monkeypatch):

@@ -4,7 +4,7 @@ import os
 
 import fsspec
 import pytest
-from urls import new_directory, sent_requests
+from urls import new_directory
 
 import torchfs
 
@@ -20,13 +20,11 @@ def below(top, paths):
     return sorted(os.path.relpath(path, top) for path in paths)
 
 
-@pytest.mark.parametrize("is_earlier_agent", [False, True])
-def test_recursive_operations_leave_out_snapshots(is_earlier_agent, fs, tmp_path, monkeypatch):
+def test_recursive_operations_leave_out_snapshots(fs, tmp_path):
     top, other = new_directory(fs), new_directory(fs)
     live = ["a/x/1@2", "m@il/2"]
     fs.pipe({f"{top}/{name}": b"abc" for name in live})
     torchfs.snapshot(f"torchfs://{top}/a", "v1")
-    sent_requests(monkeypatch, as_to_earlier_agent=is_earlier_agent)
     walked = [f"{directory}/{name}" for directory, _, names in fs.walk(top) for name in names]
     for found in (fs.find(top), walked, fs.cat(top, recursive=True), fs.cat(f"{top}/*", recursive=True)):
         assert below(top, found) == live

@@ -220,13 +220,6 @@ def test_a_dataset_outlasts_its_agent_and_not_its_snapshot(data, nodes, stays, m
         assert raised.value.errno == errno.ESTALE
 
 
-def test_an_agent_of_an_earlier_release_lists_the_snapshot(data, stays, monkeypatch):
-    sent_requests(monkeypatch, as_to_earlier_agent=True)
-    for make in (FILE_DATASETS["classes"], lambda root: torchfs.record_dataset(torchfs.tar_records(f"{root}/tars/0.tar"))):
-        local, remote = map(make, data)
-        assert not is_indexed(remote) and samples(remote) == samples(local)
-
-
 def test_a_large_job_without_an_index_is_told_of_it(data, monkeypatch):
     monkeypatch.setenv("GROUP_WORLD_SIZE", "10000000")
     with pytest.warns(RuntimeWarning, match="each of 10,000,000 machines lists the 405 files.*a snapshot with an index"):

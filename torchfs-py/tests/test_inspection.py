@@ -1,6 +1,5 @@
 """Inspecting a dataset has no side effects, and a hint that cannot help ends no job."""
 
-import pickle
 import sys
 import tracemalloc
 from functools import cached_property, lru_cache
@@ -20,7 +19,6 @@ from test_sample_paths import Numbers, announced
 
 import torchfs
 from torchfs import ResumableSampler, ScheduledSampler, announce, announce_order
-from torchfs._datasets import order_lines, record_orders
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.usefixtures("told")
@@ -149,19 +147,6 @@ def test_a_state_from_before_wrappers_were_inspected_keeps_its_order(kind, optio
         sampler.load_state_dict(state)
         assert next(iter(sampler)) == next(order)
         state = sampler.state_dict()
-
-
-def test_the_lines_in_a_pickled_loader_of_release_0_5_load(root):
-    def instance(name, **attributes):
-        made = object.__new__(getattr(record_orders, name))
-        vars(made).update(attributes)
-        return made
-
-    records = torchfs.RecordIndex((f"{root}/rows/0.pt", offset, 1) for offset in range(3))
-    parts = [instance("_Leaf", _records=each, _first_file=1) for each in (None, records)]
-    tree = instance("_Selection", _whole=instance("_Concatenation", _parts=parts, _ends=[2, 5]), _chosen=[4, 0])
-    assert list(pickle.loads(pickle.dumps(instance("RecordLines", files=["a", "b"], _length=2, _root=tree)))) == ["b 2 1", None]
-    assert pickle.loads(b"ctorchfs._datasets.file_orders\nFileLines\n.") is order_lines.FileLines
 
 
 def test_a_window_sees_through_a_wrapper(root):

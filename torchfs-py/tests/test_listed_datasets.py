@@ -231,12 +231,3 @@ def test_a_new_agent_takes_the_indices_of_the_old_listing(agent, url, monkeypatc
     assert orders_named("restarted")[0]["entries"] == len(dataset) - 2
     assert found + samples_of(batches) == list(dataset)
     assert {each["op"] for each in sent if each["op"].startswith("announce")} == {"announce_indices"}
-
-
-def test_an_earlier_agent_lists_and_takes_paths(url, local, monkeypatch):
-    sent = sent_requests(monkeypatch, as_to_earlier_agent=True)
-    assert torchfs.listing(url) == torchfs.listing(local) and list(images(url)) == list(images(local))
-    dataset = torchfs.file_dataset(url, suffixes=["1.png", ".txt"])
-    loader = torchfs.announce(DataLoader(dataset, 4, collate_fn=list), name="earlier")
-    assert list(map(len, samples_of(loader))) == list(dataset._sizes)
-    assert orders_named("earlier")[0]["read"] == len(dataset) and "announce_indices" not in [each["op"] for each in sent]

@@ -54,7 +54,7 @@ def test_loaders_read_what_is_announced(name, workers, method, persistent, mount
     listed = torchfs.listing(train)
     for epoch in range(2):
         assert [listed[index] for index in mount.final()[epoch]] == read[epoch]
-    assert mount.orders[0][0] == {"epoch": 0, "workers": max(workers, 1), "batch_size": 4}
+    assert mount.epochs[0][0] == {"epoch": 0, "workers": max(workers, 1), "batch_size": 4}
 
 
 def test_the_examples_counters_never_go_backwards(mount, train):

@@ -14,8 +14,8 @@ import pytest
 import torchfs
 from torch.utils.data import DataLoader, RandomSampler
 from torch.utils.data.distributed import DistributedSampler
-from torchfs import ScheduledSampler, plan
-from torchfs._orders.orders import follows_names
+from torchfs import ScheduledSampler
+from torchfs._orders import named_plan
 
 NAMES = [f"class-{number % 4}/{number:03}.bin" for number in range(200)] + ["a.b", "a/c", "ü ü", "{x"]
 
@@ -39,7 +39,7 @@ def mount(point):
     assert os.path.exists(os.path.join(point, ".torchfs", "schedule"))
     found = torchfs.find_mount(point)
     # Samplers of earlier tests withdraw their orders when they are collected, and each such text resets the last error.
-    plan._plans.clear()
+    named_plan._spare.clear()
     gc.collect()
     found.forget()
     return found
@@ -199,12 +199,10 @@ def test_a_training_that_ends_leaves_what_others_announced(mount):
     other.write_text("of another program")
     mount.announce({"epoch": 4}, ["other"])
     run(TRAINING, os.path.join(mount.point, "train"))
-    named = follows_names(mount)
-    expected = [4] if named else [4, 5, 6, 7]
-    assert settled_epochs(mount, expected) == expected, "announced before"
+    assert settled_epochs(mount, [4]) == [4], "announced before"
     mount.forget()
     run(TRAINING + "torchfs.find_mount(data.root).announce({}, ['other'])", os.path.join(mount.point, "train"))
-    assert told(mount, 0 if named else 3)["entries"] == 1, "announced meanwhile"
+    assert told(mount, 0)["entries"] == 1, "announced meanwhile"
     other.unlink()
 
 

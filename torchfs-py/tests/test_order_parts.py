@@ -213,10 +213,10 @@ def numbers(batch):
     return [content[0] for content in batch]
 
 
-@pytest.mark.parametrize("trouble", ["none", "killed", "earlier"])
+@pytest.mark.parametrize("trouble", ["none", "killed"])
 @pytest.mark.parametrize("kind", DATASETS)
 def test_an_agent_always_knows_the_next_batch(kind, trouble, agent, url, monkeypatch):
-    sent, name = sent_requests(monkeypatch, as_to_earlier_agent=trouble == "earlier"), f"parts {kind} {trouble}"
+    sent, name = sent_requests(monkeypatch), f"parts {kind} {trouble}"
     dataset = DATASETS[kind](url)
     loader = announce(DataLoader(dataset, 4, sampler=DistributedSampler(dataset, 1, 0), collate_fn=numbers), name=name)
     for epoch in range(2):

@@ -12,22 +12,18 @@ from pathlib import Path
 import pytest
 
 from torchfs import Mount
-from torchfs._orders.orders import NamedOrder, follows_names
+from torchfs._orders.orders import NamedOrder
 
 
 class FolderMount(Mount):
     """Keeps each text. A blind one cannot see processes, like a mount in another pid namespace."""
 
-    def __init__(self, point, *, blind=False, report=None):
+    def __init__(self, point, *, blind=False):
         super().__init__(point)
         self.schedule = Path(point, ".torchfs", "schedule")
         self.schedule.parent.mkdir()
         self.schedule.touch()
-        self.schedule.with_name("stats").write_text("{}")
-        self.blind, self.report, self.texts = blind, report or {"names": 0, "epochs": []}, []
-
-    def announced(self):
-        return self.report
+        self.blind, self.texts = blind, []
 
     def _write(self, header, lines):
         descriptor = super()._write(header, lines)
@@ -121,15 +117,6 @@ def test_a_forked_child_leaves_the_orders_of_its_parent_alone(tmp_path):
     os.waitpid(child, 0)
     assert json.loads((tmp_path / "seen").read_text()) == [0, False, 1]
     assert mount.descriptors() == 1
-
-
-def test_an_older_mount_is_named_as_the_cause(tmp_path):
-    mount = FolderMount(tmp_path, report={"epochs": [], "error": None})
-    assert not follows_names(mount)
-    with pytest.raises(OSError, match="too old") as raised:
-        NamedOrder(mount, "train").announce(0, ["a"])
-    assert raised.value.errno == errno.ENOTSUP
-    assert mount.texts == []
 
 
 class BlindMount(Mount):

@@ -13,7 +13,7 @@ import fsspec
 import numpy
 import pytest
 from torch.utils.data import DataLoader
-from urls import counted, pretend_release, run_python
+from urls import counted, run_python
 
 import torchfs
 from torchfs._datasets import record_files
@@ -136,10 +136,10 @@ def test_a_saved_index_is_checked_in_another_process(url, tmp_path):
     assert f"[Errno {errno.ESTALE}]" in run_python(code, tmp_path / "index").stderr
 
 
+# The agent's scan of a URL holds one version open.
+@pytest.mark.parametrize("file", ["on_mount", "on_disk"], indirect=True)
 def test_a_file_that_changes_between_its_headers_gives_no_index(file, monkeypatch):
     write(file, shard(0))
-    # With a later agent, the scan of a URL holds one version open.
-    pretend_release(monkeypatch, "0.4.0")
     read = record_files.read_indexed
 
     def read_and_replace(*arguments):
@@ -221,14 +221,3 @@ def test_an_index_of_a_missing_file_takes_its_version_at_the_first_read(file):
     del early._versions
     with pytest.raises(ValueError, match="saved without the versions"):
         pickle.loads(pickle.dumps(early))
-
-
-def test_an_agent_that_knows_no_versions_is_checked_by_handles(agent, url, monkeypatch):
-    write(url, shard(0))
-    index = torchfs.RecordIndex(torchfs.tar_records(url))
-    expected = samples(index)
-    pretend_release(monkeypatch, "0.1.0")
-    with pytest.warns(RuntimeWarning, match="older than this package"):
-        assert samples(index) == expected
-        write(url, shard(100))
-        assert_stale(url, samples, index)

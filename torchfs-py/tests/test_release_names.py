@@ -1,11 +1,10 @@
-"""The public names of the release exist, and accept the calls that they accepted."""
+"""The documented names of the release exist, and accept the calls that they accepted."""
 
 import functools
 import importlib
 import inspect
 import json
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -45,38 +44,7 @@ def test_attributes_of_instances(mount, train):
     assert (sampler.sampler, sampler.mount.point) == (range(60), mount.point)
 
 
-# Pickles of 0.2 name some of its private modules. `future` is of d9b5c61.
-UNLISTED = "_adapters _agent _connection _file_objects _handles _program _transfers _unwinding _urls future"
-MODULES = sorted({module for module, _, _ in NAMES} - {"torchfs"} | {f"torchfs.{name}" for name in UNLISTED.split()})
-
-
-@pytest.mark.parametrize("name", MODULES)
-def test_an_earlier_name_gives_the_module_that_the_package_uses(name):
-    module = importlib.import_module(name)
-    assert module is sys.modules[module.__name__] is getattr(sys.modules["torchfs"], name.removeprefix("torchfs."))
-    assert Path(module.__file__).parent.name != "_old_names"
-
-
-FIRST_USES = """
-import pickle, runpy, sys
-from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
-import torchfs
-assert not [name for name in sys.modules if name.startswith(("torch.", "fsspec", "numpy", "torchfs._orders"))]
-assert torchfs.batches.read_many is torchfs.read_many
-assert pickle.loads(b"ctorchfs._agent\\nAgent\\n.") is torchfs._client.agent.Agent
-with mock.patch("torchfs.write_back.agent_for") as agent_for:
-    torchfs.sync()
-agent_for().sync.assert_called_once()
-runpy.run_module("torchfs.tar_index", run_name="__main__", alter_sys=True)
-
-def use(_):
-    from torchfs.orders import NamedOrder
-    return NamedOrder
-assert set(ThreadPoolExecutor(8).map(use, range(8))) == {torchfs._orders.orders.NamedOrder}
-"""
-
-
-def test_earlier_names_work_at_their_first_use_and_cost_nothing_before():
-    done = run_python(FIRST_USES)
-    assert (done.returncode, done.stderr) == (0, "")
+def test_importing_the_package_loads_no_library():
+    libraries = '("torch.", "fsspec", "numpy", "torchfs._orders")'
+    done = run_python(f"import sys, torchfs; print([name for name in sys.modules if name.startswith({libraries})])")
+    assert (done.stdout, done.stderr) == ("[]\n", "")

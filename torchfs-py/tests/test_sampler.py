@@ -1,6 +1,7 @@
 """Orders: the same with and without the wrapper, and announced as they are read, ahead where they can be known."""
 
 import errno
+import json
 import os
 import subprocess
 import sys
@@ -89,19 +90,19 @@ def test_the_order_is_the_same_as_without_and_is_announced(name, mount, train):
     assert all(told[epoch] == read[epoch] for epoch in range(EPOCHS))
     ahead = name in KNOWN_AHEAD
     # What was known ahead is announced once, and one epoch more than was read.
-    assert [header["epoch"] for header, _ in mount.orders] == list(range(EPOCHS + ahead))
+    assert [header["epoch"] for header, _ in mount.epochs] == list(range(EPOCHS + ahead))
 
 
 def test_the_next_order_is_announced_during_the_epoch(mount, train):
     data = torchfs.file_dataset(train)
     orders = iter(ScheduledSampler(RandomSampler(data, generator=seeded()), data, mount=mount))
     next(orders)
-    assert [header["epoch"] for header, _ in mount.orders] == [0]
+    assert [header["epoch"] for header, _ in mount.epochs] == [0]
     list(orders)
-    assert [header["epoch"] for header, _ in mount.orders] == [0, 1]
+    assert [header["epoch"] for header, _ in mount.epochs] == [0, 1]
 
 
-def test_a_generator_that_others_use_too_is_not_disturbed_nor_guessed_for_ever(mount, train):
+def test_a_generator_that_others_use_too_is_not_disturbed(mount, train):
     data = torchfs.file_dataset(train)
 
     def epochs(wrap):
@@ -113,8 +114,8 @@ def test_a_generator_that_others_use_too_is_not_disturbed_nor_guessed_for_ever(m
     plain = epochs(lambda sampler: sampler)
     assert epochs(lambda sampler: ScheduledSampler(sampler, data, mount=mount)) == plain
     assert [mount.final()[epoch] for epoch in range(5)] == [[int(one) for one in order] for order in plain]
-    # Two guesses were wrong: five orders that were read, and those.
-    assert len(mount.orders) == 5 + 2
+    # The prediction allows for that: five orders that were read, and the next one.
+    assert len(mount.epochs) == 5 + 1
 
 
 def test_set_epoch_may_be_forgotten_or_go_in_steps(mount, train):
@@ -123,7 +124,7 @@ def test_set_epoch_may_be_forgotten_or_go_in_steps(mount, train):
     same = [list(sampler) for _ in range(3)]
     assert same[0] == same[1] == same[2]
     # The first guess was wrong, and replaced; later ones were right.
-    assert [header["epoch"] for header, _ in mount.orders] == [0, 1, 1, 2, 3]
+    assert [header["epoch"] for header, _ in mount.epochs] == [0, 1, 1, 2, 3]
     assert mount.final()[1] == mount.final()[2] == same[0]
 
 
@@ -134,7 +135,7 @@ def test_both_ranks_announce_what_they_read_themselves(tmp_path):
         mount = RecordedMount(tmp_path / f"mount-{rank}")
         data = torchfs.file_dataset(make_files(Path(mount.point, "train"), 31))
         sampler = ScheduledSampler(DistributedSampler(data, num_replicas=2, rank=rank), data)
-        sampler._plan.mount = sampler.mount = mount  # found by itself, but it shall be recorded
+        sampler.mount = mount  # found by itself, but it shall be recorded
         read.append(epochs_of(sampler, 2))
         told.append(mount.final())
     for epoch in range(2):
@@ -142,48 +143,12 @@ def test_both_ranks_announce_what_they_read_themselves(tmp_path):
         assert set(read[0][epoch]) | set(read[1][epoch]) == set(range(31))
 
 
-def test_under_torchrun_the_first_rank_of_a_machine_announces_for_all(mount, train, monkeypatch):
-    data = torchfs.file_dataset(train)
-    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
-    samplers = []
-    for local in range(2):
-        monkeypatch.setenv("LOCAL_RANK", str(local))
-        # Machine 1 of two with two ranks each.
-        plain = DistributedSampler(data, num_replicas=4, rank=2 + local)
-        samplers.append(list(ScheduledSampler(plain, data, mount=mount, batch_size=4, num_workers=3)))
-    (header, told), (ahead, _) = mount.orders
-    first, second = samplers
-    assert told[:12] == first[:4] + second[:4] + first[4:8] and sorted(told) == sorted(first + second)
-    assert header == {"epoch": 0, "workers": 6, "batch_size": 4} and ahead["epoch"] == 1
-
-
 def test_processes_without_torchrun_gather_their_orders(mount, train):
     data = torchfs.file_dataset(train)
     other = ScheduledSampler([0, 1, 2, 3], data, mount=mount, gather=lambda own: None)
     first = ScheduledSampler([0, 1, 2, 3], data, mount=mount, gather=lambda own: [own, own[::-1]])
     assert list(other) == list(first) == [0, 1, 2, 3]
-    assert mount.orders == [({"epoch": 0}, [0, 3, 1, 2, 2, 1, 3, 0])]
-
-
-@pytest.mark.parametrize("local, sampler, warned", [
-    (None, lambda data: DistributedSampler(data, num_replicas=2, rank=0), True),
-    (None, lambda data: BatchSampler(DistributedSampler(data, num_replicas=2, rank=0), 4, False), True),
-    (None, lambda data: DistributedSampler(data, num_replicas=1, rank=0), False),
-    ("2", lambda data: RandomSampler(data), True),
-    ("1", lambda data: RandomSampler(data), False),
-    ("2", lambda data: DistributedSampler(data, num_replicas=2, rank=0), False),
-])
-def test_ranks_that_would_replace_each_others_orders_are_told_what_to_do(mount, train, monkeypatch, local, sampler, warned):
-    monkeypatch.delenv("LOCAL_WORLD_SIZE")
-    if local:
-        monkeypatch.setenv("LOCAL_WORLD_SIZE", local)
-    data = torchfs.file_dataset(train)
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        ScheduledSampler(sampler(data), data, mount=mount)
-        ScheduledSampler(sampler(data), data, mount=mount, gather=lambda own: [own])
-    assert [each.filename for each in told] == [__file__] * warned
-    assert not warned or "gather=" in str(told[0].message)
+    assert mount.epochs == [({"epoch": 0}, [0, 3, 1, 2, 2, 1, 3, 0])]
 
 
 def gathered_by_torch(rank, rendezvous, train):
@@ -195,7 +160,6 @@ def gathered_by_torch(rank, rendezvous, train):
         torch.distributed.gather_object(own, orders)
         return orders
 
-    del os.environ["LOCAL_WORLD_SIZE"]
     data = torchfs.file_dataset(train)
     sampler = ScheduledSampler(DistributedSampler(data, shuffle=False), data, batch_size=4, gather=gather)
     assert len(list(sampler)) == 30
@@ -206,7 +170,7 @@ def gathered_by_torch(rank, rendezvous, train):
 def test_ranks_without_torchrun_gather_with_torch(mount, train, tmp_path):
     torch.multiprocessing.spawn(gathered_by_torch, (tmp_path / "rendezvous", train), nprocs=2)
     header, *entries = text_of(mount)
-    assert header == '{"epoch": 0, "batch_size": 4}'
+    assert json.loads(header).items() >= {"epoch": 0, "batch_size": 4}.items()
     assert entries[:8] == [f"train/class-0/{3 * index:04}.bin" for index in (0, 2, 4, 6, 1, 3, 5, 7)] and len(entries) == 60
 
 
@@ -214,41 +178,7 @@ def test_batch_samplers_tell_their_size(mount, train):
     data = torchfs.file_dataset(train)
     sampler = ScheduledSampler(BatchSampler(SequentialSampler(data), 8, drop_last=True), data, mount=mount, num_workers=4)
     assert list(sampler) == list(BatchSampler(SequentialSampler(data), 8, drop_last=True))
-    assert mount.orders[0] == ({"epoch": 0, "workers": 4, "batch_size": 8}, list(range(56)))
-
-
-def test_training_and_validation_share_a_mount(mount, train):
-    folders = [train, make_files(Path(mount.point, "valid"), 20)]
-    samplers = []
-    for folder in folders:
-        data = torchfs.file_dataset(folder)
-        samplers.append(ScheduledSampler(RandomSampler(data, generator=seeded()), data, mount=mount))
-    read = [list(sampler) for _ in range(4) for sampler in samplers]
-    told = mount.final()
-    assert [told[number] for number in range(8)] == read
-    assert [len(told[number]) for number in range(10)] == [60, 20] * 5
-    # Only the first validation came unforeseen: it took the place of the next training order.
-    assert [header["epoch"] for header, _ in mount.orders] == [0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 9]
-
-
-def test_a_sampler_that_comes_to_an_end_is_not_waited_for(mount, train):
-    data = torchfs.file_dataset(train)
-    once, often = [ScheduledSampler(RandomSampler(data, generator=seeded()), data, mount=mount) for _ in range(2)]
-    list(once)
-    read = [list(often) for _ in range(4)]
-    told = mount.final()
-    # `once` is expected as epoch 2 in vain: it is passed over, and what is read from then on follows.
-    assert told[1] == read[0] and told[3] == read[1] and told[4] == read[2] and told[5] == read[3]
-
-
-def test_numbers_go_on_where_the_mount_was(mount, train):
-    data = torchfs.file_dataset(train)
-    mount.announced = lambda: {"epochs": [{"epoch": epoch, "entries": 60, "read": 9} for epoch in (6, 7)]}
-    list(ScheduledSampler(SequentialSampler(data), data, mount=mount))
-    # A sampler that is gone is not expected any more; the next takes its number.
-    list(ScheduledSampler(SequentialSampler(data), data, mount=mount))
-    list(ScheduledSampler(SequentialSampler(data), data, mount=mount, epoch=3))
-    assert [header["epoch"] for header, _ in mount.orders] == [8, 9, 9, 10, 3, 4]
+    assert mount.epochs[0] == ({"epoch": 0, "workers": 4, "batch_size": 8}, list(range(56)))
 
 
 def test_a_training_that_is_resumed_begins_with_its_own_number(mount, train):
@@ -256,7 +186,7 @@ def test_a_training_that_is_resumed_begins_with_its_own_number(mount, train):
     sampler = ScheduledSampler(DistributedSampler(data, num_replicas=1, rank=0), data, mount=mount)
     sampler.set_epoch(20)
     list(sampler)
-    assert [header["epoch"] for header, _ in mount.orders] == [20, 21]
+    assert [header["epoch"] for header, _ in mount.epochs] == [20, 21]
 
 
 def test_samples_may_be_anything_that_stands_for_a_number(mount, train):
@@ -265,18 +195,16 @@ def test_samples_may_be_anything_that_stands_for_a_number(mount, train):
     sampler = ScheduledSampler(SubsetRandomSampler(tensors), data, mount=mount)
     drawn = list(sampler)
     assert all(isinstance(sample, torch.Tensor) for sample in drawn)
-    assert mount.orders[0][1] == [int(sample) for sample in drawn]
+    assert mount.epochs[0][1] == [int(sample) for sample in drawn]
 
 
 def test_subsets_and_lists_of_paths(mount, train):
     whole = torchfs.file_dataset(train)
     subset = Subset(whole, range(50, 60))
     list(ScheduledSampler(SequentialSampler(subset), subset, mount=mount))
-    assert mount.orders[0][1] == list(range(50, 60))
+    assert mount.epochs[0][1] == list(range(50, 60))
     list(ScheduledSampler([2, 0, 2], paths=whole.paths, mount=mount, epoch=9))
-    assert mount.texts[-1].splitlines() == [
-        '{"epoch": 9}', "train/class-0/0006.bin", "train/class-0/0000.bin", "train/class-0/0006.bin"
-    ]
+    assert mount.final()[9] == [2, 0, 2]
 
 
 class Loaded(Sampler):
@@ -296,7 +224,7 @@ def test_samplers_of_ones_own_are_announced_when_they_begin(mount, train):
     data = torchfs.file_dataset(train)
     sampler = ScheduledSampler(Loaded([3, 1], [], [2]), data, mount=mount)
     assert [list(sampler) for _ in range(3)] == [[3, 1], [], [2]]
-    assert [(header["epoch"], entries) for header, entries in mount.orders] == [(0, [3, 1]), (1, [2])]
+    assert [(header["epoch"], entries) for header, entries in mount.epochs] == [(0, [3, 1]), (1, [2])]
 
 
 def test_elsewhere_it_is_a_plain_sampler_and_says_so_once(tmp_path):
@@ -371,7 +299,7 @@ def test_a_warning_during_an_epoch_points_at_the_loop(mount, train):
     assert [each.filename for each in told] == [__file__]
 
 
-def test_a_sampler_without_an_end_is_left_alone(mount, train):
+def test_a_sampler_without_an_end_is_not_gathered(mount, train):
     class Endless(Sampler):
         def __init__(self):
             pass
@@ -381,7 +309,7 @@ def test_a_sampler_without_an_end_is_left_alone(mount, train):
                 yield 0
 
     with pytest.warns(RuntimeWarning, match="no length"):
-        sampler = ScheduledSampler(Endless(), torchfs.file_dataset(train), mount=mount)
+        sampler = ScheduledSampler(Endless(), torchfs.file_dataset(train), mount=mount, gather=lambda own: [own])
     assert next(iter(sampler)) == 0 and not mount.texts
 
 
@@ -423,7 +351,8 @@ def test_a_million_samples_are_announced_in_pieces(mount):
     paths = [os.path.join(mount.point, "set", f"{number}.jpg") for number in range(1000)]
     sampler = ScheduledSampler([number % 1000 for number in range(1_000_000)], paths=paths, mount=mount)
     assert sum(1 for _ in sampler) == 1_000_000
-    _, *lines = mount.texts[0].splitlines()
+    texts = [text.splitlines() for text in mount.texts]
+    lines = [line for header, *some in texts if json.loads(header)["epoch"] == 0 for line in some]
     assert len(lines) == 1_000_000 and lines[0] == "set/0.jpg" and lines[-1] == "set/999.jpg"
 
 

@@ -295,7 +295,7 @@ def test_a_resumed_stream_announces_what_remains(mount, workers, readers):
     ],
 )
 def test_a_warning_says_why_nothing_is_announced(mount, make, reason):
-    Path(mount.point, ".torchfs", "stats").write_text("{}")
+    Path(mount.point, ".torchfs", "version").write_text("0.6.0\n" if reason == "too old" else "0.7.0\n")
 
     def program():
         with pytest.warns(RuntimeWarning, match=reason):

@@ -17,7 +17,7 @@ from PIL import Image
 from programs import page_code, run_ranks
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import ConcatDataset, DataLoader, Subset
-from urls import new_directory, pretend_release, sent_requests
+from urls import new_directory, sent_requests
 
 import torchfs
 from torchfs import ResumableSampler, resumable
@@ -71,7 +71,7 @@ def test_a_snapshot_is_made_found_listed_and_removed(fs, source):
         assert errno_of(call) == errno.ESTALE
 
 
-def test_a_snapshot_has_a_message_and_a_protection(source, monkeypatch):
+def test_a_snapshot_has_a_message_and_a_protection(source):
     text = 'new "labels"\n\x1b[2J\u00fc'
     made = torchfs.snapshot(source, "v1", message=text)
     assert (made.message, made.protected, made.token, made.token_name) == (text, False, None, None)
@@ -87,16 +87,6 @@ def test_a_snapshot_has_a_message_and_a_protection(source, monkeypatch):
     assert errno_of(lambda: torchfs.snapshot(source, "v3", message="m" * 1025)) == errno.EINVAL
     with pytest.raises(ValueError, match="message= has no effect"):
         torchfs.snapshot(f"{source}@v2", message="late")
-
-    def answers_of_release_0_3(agent, header, **_):
-        return [{"snapshot": {"id": "c-1", "path": "/d@v4", "created_ns": 0, "files": 0, "bytes": 0, "digest": None}}]
-
-    monkeypatch.setattr(type(made._agent), "answers", answers_of_release_0_3)
-    pretend_release(monkeypatch, "0.3.0")
-    plain = torchfs.snapshot(source, "v4")
-    for call in (lambda: torchfs.snapshot(source, "v5", message="m"), plain.protect, lambda: plain.protected):
-        with pytest.raises(OSError, match="too old for the messages.*torchfs agent stop"):
-            call()
 
 
 def test_all_ranks_get_the_same_snapshot(fs, source):
@@ -291,19 +281,18 @@ def test_a_path_on_a_mount_has_the_same_snapshot(source, cluster):
             assert ResumableSampler(torchfs.file_dataset(root)).state_dict()["snapshot"] == made.id
 
 
-def test_an_earlier_agent_gives_a_clear_error_and_samplers_of_live_data_go_on(source, monkeypatch):
+def test_a_sampler_needs_the_id_of_its_snapshot_unless_any_will_do(source, monkeypatch):
     made = torchfs.snapshot(source, "v1")
-    sent_requests(monkeypatch, as_to_earlier_agent=True)
-    for call in (lambda: torchfs.snapshot(source, "v2"), lambda: torchfs.snapshot(made.url), torchfs.snapshots, made.diff):
-        with pytest.raises(OSError, match="too old for snapshots.*torchfs agent stop"):
-            call()
-    live = ResumableSampler(torchfs.file_dataset(source))
     dataset = torchfs.file_dataset(made.url)
+
+    def fail(*_):
+        raise OSError(errno.EIO, "no metadata node responds")
+
+    monkeypatch.setattr("torchfs._datasets.snapshot_ids._snapshots_of_leaves", fail)
     with pytest.raises(OSError, match="snapshot is unknown.*any_snapshot=True"):
         ResumableSampler(dataset)
     for weights in (None, [1]):
-        assert "snapshot" not in ResumableSampler(dataset, weights=weights, any_snapshot=True).state_dict()
-    assert "snapshot" not in live.state_dict()
+        assert len(ResumableSampler(dataset, weights=weights, any_snapshot=True)) == len(dataset)
 
 
 def test_the_program_of_the_page_runs(source, capsys):

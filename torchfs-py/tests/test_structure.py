@@ -13,9 +13,9 @@ SOURCES = Path(__file__).parents[1] / "src/torchfs"
 FILES = {
     ".".join(path.relative_to(SOURCES).with_suffix("").parts): path
     for path in SOURCES.rglob("*.py")
-    if path.name != "__init__.py" and path.parent.name != "_old_names"
+    if path.name != "__init__.py"
 }
-SUBPACKAGES = {path.parent.name: path for path in SOURCES.glob("*/__init__.py") if path.parent.name != "_old_names"}
+SUBPACKAGES = {path.parent.name: path for path in SOURCES.glob("*/__init__.py")}
 
 
 def imports_of(path):

@@ -103,7 +103,7 @@ def test_shuffled_records_fetch_only_their_bytes(nodes, local):
         assert list(loader) == list(quarter(local))
         (order,) = orders("quarter")
         assert (order["entries"], order["read"], order["bytes"]) == (256, 256, 256 * RECORD_BYTES)
-        # The bytes on the wire depend on hedged reads to slow nodes, so benches/python counts those.
+        # The bytes on the wire depend on hedged reads to slow nodes, so only benchmarks count those.
         assert agent.stats()["cache"]["storage_bytes"] == order["bytes"]
 
 

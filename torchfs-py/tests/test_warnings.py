@@ -19,13 +19,11 @@ SPEED = [
     ("_client/snapshots", "reason"),
     ("_client/tree_walk", "each of {} machines lists the"),
     ("_datasets/agent_dataset", "each process scans these files"),
-    ("_datasets/agent_dataset", "str(too_old('to open records by their index"),
     ("_datasets/derived_index", "each process builds its own index:"),
     ("_datasets/derived_index", "each process builds its own index,"),
     ("_datasets/derived_index", "the process that builds {} has written nothing"),
     ("_datasets/grouped_rows", "{} rows of Parquet were decoded"),
     ("_datasets/grouped_rows", "a rank will keep about {} MiB"),
-    ("_datasets/indexed_files", "the running agent is older than this package, so records are read slowly"),
     ("_frameworks/trainer_checkpoints", "training waits for the upload"),
     ("_orders/announcer", "an order is not announced"),
     ("_orders/announcer", "the rest of an order is not announced"),
@@ -40,7 +38,6 @@ SPEED = [
     ("_orders/loaders", "no reads are recorded"),
     ("_orders/loaders", "the loader has begun its first epoch"),
     ("_orders/loaders", "the loader has begun a pass"),
-    ("_orders/loaders", "the mount is too old to track an order for each rank"),
     # Reads that were not announced, and prefetched bytes that were not read.
     ("_orders/read_check", "message"),
     # Why all or some files of a dataset are not prefetched.
@@ -54,7 +51,6 @@ SPEED = [
     ("_reads/table_request", "warning"),
     ("reads", "error.warning"),
     ("notices", "an order is not announced"),
-    ("sampler", "if other ranks on this machine read through the same mount"),
 ]
 HOUSEKEEPING = [
     ("_client/handles", "buffered appends are not committed yet"),

@@ -206,7 +206,7 @@ def test_the_old_order_is_announced_for_its_epoch_only(mount):
         announcing = torchfs.ScheduledSampler(sampler, paths=paths, mount=mount)
         mount.texts.clear()
         orders.append(list(announcing))
-        assert [entries for _, entries in mount.orders] == [orders[-1], new_order(3, 3)[sampler.rank]]
+        assert [entries for _, entries in mount.epochs] == [orders[-1], new_order(3, 3)[sampler.rank]]
     assert digest(orders) == OLD_DIGESTS[3]
 
 

@@ -9,7 +9,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, List
 
-from torchfs import _old_names
 from torchfs._frameworks import adapters as _adapters, stray_files as _stray_files
 from torchfs._datasets.array_records import npy_records, token_records
 from torchfs._datasets.batches import read_many
@@ -25,9 +24,6 @@ from torchfs._client.snapshots import Snapshot, snapshot, snapshots
 from torchfs._client.write_back import sync
 from torchfs._url_files.downloads import download
 from torchfs._url_files.uploads import upload
-
-__path__.extend(_old_names.__path__)
-_old_names.alias_pickled_modules()
 
 if TYPE_CHECKING:
     from torchfs.image_folder import ImageFolder as ImageFolder
@@ -74,6 +70,6 @@ def __getattr__(name: str) -> Any:
         return import_module("torchfs.reads").record_reads
     if name == "ImageFolder":
         return import_module("torchfs.image_folder").ImageFolder
-    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "safetensors", "transformers", *_old_names.MOVED):
+    if name in ("checkpoint", "filesystem", "lightning", "pytorch_lightning", "safetensors", "transformers"):
         return import_module(f"torchfs.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

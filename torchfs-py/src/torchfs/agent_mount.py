@@ -80,6 +80,10 @@ class AgentMount(Mount):
     def stats(self) -> dict[str, Any]:
         return self.agent.stats()
 
+    def _obstacle(self) -> str | None:
+        """Each connection checks the release of its agent."""
+        return None
+
     def _withdraw(self, name: str, text: list[bytes]) -> None:
         connection = _connections.pop((self.agent, name), None)
         if connection is None:

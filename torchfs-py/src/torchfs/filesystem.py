@@ -6,7 +6,6 @@ import errno
 import io
 import os
 import re
-import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -26,7 +25,6 @@ from fsspec.core import get_compression
 
 from torchfs._client import handles
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, agent_for, contents
-from torchfs._client.earlier_agents import tree_entries
 from torchfs._client.handles import OpenFile, PendingCopy, Upload
 from torchfs._client.libraries import URL_CHECKPOINTS
 from torchfs._client.patterns import PatternIndex, expand_braces, has_braces, split_existing
@@ -259,7 +257,7 @@ class TorchFileSystem(AbstractFileSystem):
 
     def _entries(self, directory: str, depth: int | None, reach: _Reach, *, with_staged: bool = False) -> Iterator[Details]:
         """A link that is not followed, leads nowhere, or to a directory above itself, has the type "link"."""
-        entries = self._agent.entries(directory) if depth == 1 else tree_entries(self._agent, directory, depth)
+        entries = self._agent.entries(directory, depth, skip_snapshots=depth != 1)
         if depth == 1 and not with_staged:
             entries = [entry for entry in entries if entry.version == FROZEN_VERSION or not is_staging_name(entry.path)]
         may_have_snapshots = reach != _ALL and any(entry.version == FROZEN_VERSION for entry in entries)
@@ -463,18 +461,9 @@ class TorchFileSystem(AbstractFileSystem):
             self._agent.copy(path_of(path1), path_of(path2), parents=True)
 
     def _copy_in_transaction(self, source: str, target: str) -> None:
-        try:
-            upload = PendingCopy(self._agent, source, target)
-        except OSError as error:
-            if error.errno != errno.EOPNOTSUPP:
-                raise
-        else:
-            with WritableFile(self, upload, "wb", position=0, autocommit=False) as file:
-                self.transaction.files.append(file)
-            return
-        # An agent of an earlier release needs the bytes.
-        with self.open(source) as old, self.open(target, "wb") as new:
-            shutil.copyfileobj(old, new, self.blocksize)
+        upload = PendingCopy(self._agent, source, target)
+        with WritableFile(self, upload, "wb", position=0, autocommit=False) as file:
+            self.transaction.files.append(file)
 
     def copy(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, on_error: str | None = None, **_: Any

@@ -12,10 +12,8 @@ from torchfs._datasets.sample_paths import Paths
 from torchfs._orders.announcer import Announcer, Reading
 from torchfs._orders.loaders import Request, install, register
 from torchfs.mount import Mount, PathLike
-from torchfs.notices import FRAMEWORKS, package_of, warn
-from torchfs.plan import EpochPlan
+from torchfs.notices import FRAMEWORKS, package_of
 from torchfs.prediction import draws_from
-from torchfs._samplers.ranks import ranks_clash, read_here, side_by_side  # noqa: F401  (programs import them from here)
 from torchfs._samplers.rehearsal import layers_of
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._samplers.standin import StandIn, own_attributes, unwrapped
@@ -34,10 +32,10 @@ class ScheduledSampler(StandIn, Sampler):
     mount: a path on the mount. By default, it is found from the dataset.
     epoch: the number of the first order, as shown by `torchfs stats`. By default, that of `set_epoch`, or the next.
     num_workers, batch_size: the same values as for the data loader. They tell the mount which worker opens which file. A
-        DataLoader tells them itself, except with `gather` or an older mount.
+        DataLoader tells them itself, except with `gather`.
     gather: makes one process announce for all that read through one mount. It receives the indices of this process. In the
-        announcing process it returns the indices of all processes, in the others None, like gather of MPI. Only an older
-        mount needs it, and not for a DistributedSampler under torchrun.
+        announcing process it returns the indices of all processes, in the others None, like gather of MPI. Without it, each
+        process announces its own order.
 
     Raises TypeError or ValueError for invalid arguments. If an order cannot be announced, there is a warning, and training
     continues. Iteration raises RuntimeError if announcing would change the samples.
@@ -72,7 +70,7 @@ class ScheduledSampler(StandIn, Sampler):
         self._wrap(sampler)
         # Frameworks replace a RandomSampler by one of their own, and this wrapper with it.
         source = getattr(layers_of(sampler)[-1], "data_source", None) if dataset is None else dataset
-        if files.lines and files.named and not gather and hasattr(source, "__weakref__"):
+        if files.lines and not gather and hasattr(source, "__weakref__"):
             register(source, Request(files, self._announcer.label, epoch))
 
     def __iter__(self) -> Iterator[Any]:
@@ -112,13 +110,9 @@ class ScheduledSampler(StandIn, Sampler):
     def mount(self, mount: Mount) -> None:
         self._reading.files.mount = mount
 
-    @property
-    def _plan(self) -> Optional[EpochPlan]:
-        return self.mount and self._reading.files.plan
-
     def _wrap(self, sampler: Any) -> None:
         self._stands_for = sampler
-        if self._reading.files.named:
+        if self._reading.files.mount:
             # The loader knows better than the sampler which of its samples this process reads.
             install()
         # `type` cannot be intercepted, so the wrapper gets a class for this kind of sampler.
@@ -183,11 +177,8 @@ def _called_by_framework() -> bool:
 
 
 def _check(sampler: Any, files: SampleFiles, gather: Any) -> None:
-    if not hasattr(type(unwrapped(sampler)), "__len__") and (gather or not files.named):
+    if not hasattr(type(unwrapped(sampler)), "__len__") and gather:
         files.refuse(f"{type(sampler).__name__} has no length, so its order is not announced")
     elif (among := draws_from(sampler)) not in (None, len(files.lines)):
         files.refuse(f"the sampler chooses among {among} samples, and the dataset has {len(files.lines)}, so no order is "
                      "announced: pass the dataset of the data loader")
-    elif not gather and not files.named and ranks_clash(sampler):
-        warn("if other ranks on this machine read through the same mount, they replace each other's orders: pass gather=, "
-             "for example with torch.distributed's gather_object, or set LOCAL_WORLD_SIZE=1 if there are none")

@@ -8,7 +8,6 @@ import struct
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from torchfs._client import queues, url_reads
@@ -91,14 +90,6 @@ class Agent:
         self._cluster = self._cluster or kept_cluster(self.meta)
         return self._cluster.meta if self._cluster else self.meta
 
-    def can(self, capability: str) -> bool:
-        """Whether the running agent has announced it."""
-        while (connection := self._pop(self._idle)) and connection.has_ended():
-            pass
-        connection = connection or self.connect()
-        self._idle.append(connection)
-        return capability in connection.capabilities
-
     def read(
         self,
         paths: Sequence[str],
@@ -173,8 +164,8 @@ class Agent:
                     plain += _entries_in(answer, "entries")
                     links += _entries_in(answer, "links")
         except OSError as error:
-            # One by one also works with an agent of an earlier release, and an error names its own directory.
-            if error.errno not in (errno.EOPNOTSUPP, *NOWHERE):
+            # One by one, an error names its own directory.
+            if error.errno not in NOWHERE:
                 raise
             return list(map(self._list_directory, paths))
         return results
@@ -196,9 +187,6 @@ class Agent:
         """The regular files below a directory, in the order of the bytes of their paths. Links are not followed."""
         request = {"op": "list_files", "path": path, **({} if bound is None else {"bound": bound})}
         (listing, answer), _ = self._exchange(request, (), _receive_listing, path, repeatable=True)
-        if answer.get("error", {}).get("errno") == errno.EOPNOTSUPP:
-            # An agent of an earlier release.
-            return _listing_of(self.entries(path, None))
         _check(answer, path)
         return listing
 
@@ -211,10 +199,6 @@ class Agent:
     def rename(self, source: str, target: str, *, exclusive: bool = False) -> None:
         self._request_for_pair({"op": "rename", "exclusive": exclusive}, source, target)
 
-    def exchange(self, one: str, other: str) -> None:
-        """Swaps two names atomically."""
-        self._request_for_pair({"op": "rename", "exchange": True}, one, other)
-
     def check_room(self, path: str, size: int) -> None:
         """Raises EDQUOT or ENOSPC if a file of this size cannot be stored at `path`, so that none of it need be sent."""
         if size < _ROOM_CHECK_BYTES_MIN:
@@ -222,33 +206,20 @@ class Agent:
         try:
             self.request({"op": "check_room", "path": path, "size": size}, path=path, repeatable=True)
         except OSError as error:
-            # The write itself reports other faults, and a lack of space if the agent is too old for this request.
+            # The write itself reports other errors.
             if error.errno in (errno.EDQUOT, errno.ENOSPC):
                 raise
-
-    def settings(self, paths: Sequence[str]) -> list[list[str]]:
-        """The names of the quota and policies that each directory has itself."""
-        headers = ({"op": "settings", "paths": list(paths[part])} for part in header_parts(paths))
-        return [each for header in headers for each in self.request(header, path=paths[0], repeatable=True)["settings"]]
 
     def copy(self, source: str, target: str, *, exclusive: bool = False, parents: bool = False) -> Header:
         return self._request_for_pair({"op": "copy", "exclusive": exclusive, "parents": parents}, source, target)["attributes"]
 
     def copy_files(self, sources: Sequence[str], targets: Sequence[str]) -> list[OSError | None]:
-        """Copies files in batches, and makes missing directories. Returns the error of each, or None.
-
-        With an agent of an earlier release, each fails with EOPNOTSUPP.
-        """
+        """Copies files in batches, and makes missing directories. Returns the error of each, or None."""
         results: list[OSError | None] = []
         for part in header_parts([source + target for source, target in zip(sources, targets)]):
             some = list(sources[part])
             header = {"op": "copy_files", "paths": some, "targets": list(targets[part]), "parents": True}
-            try:
-                results += errors_of(self.request(header, path=some[0]), some)
-            except OSError as error:
-                if error.errno != errno.EOPNOTSUPP:
-                    raise
-                results += [error] * len(some)
+            results += errors_of(self.request(header, path=some[0]), some)
         return results
 
     def touch(self, path: str, mtime_ns: int | None = None) -> Header:
@@ -509,17 +480,12 @@ def _receive_listing(connection: Connection) -> tuple[Listing, Header]:
         sizes += little_endian(array("Q", payload[: 8 * count]))
         text.append(memoryview(payload)[12 * count :], little_endian(array("I", payload[8 * count : 12 * count])))
         if not answer.get("more"):
-            details = answer.get("links", 0), answer.get("digest"), answer.get("special_files")
+            details = answer.get("links", 0), answer.get("digest"), answer.get("special_files", 0)
             return Listing(text.joined(), text.starts, "surrogateescape", sizes, *details), answer
 
 
 def _entries_in(answer: Header, field: str) -> list[Entry]:
     return [Entry(*each[: len(Entry._fields)]) for each in answer.get(field, ())]
-
-
-def _listing_of(entries: list[Entry]) -> Listing:
-    files = sorted((each for each in entries if each.type == "file"), key=lambda each: each.path.encode(errors="surrogateescape"))
-    return replace(Listing.of_sizes((each.path, each.size) for each in files), links=sum(each.type == "link" for each in entries))
 
 
 def _check(answer: Header, path: str | None) -> Header:

@@ -18,13 +18,14 @@ from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
-from torchfs._client.capabilities import capabilities_of
 from torchfs._client.job import process
 from torchfs._client.urls import url_of
 
 Header = dict[str, Any]
 
 _PROTOCOL = 1
+# Agents announce it from 0.7 on.
+_REQUIRED_CAPABILITY = "dropped_datasets"
 _TIMEOUT_SECONDS = 300.0
 _HELLO_SECONDS_MAX = 60.0
 
@@ -166,12 +167,13 @@ class Connection:
             raise _lost(delivered=False) from None
         if "error" in answer:
             raise OSError(answer["error"]["errno"], answer["error"]["message"])
-        self.capabilities = capabilities_of(answer)
-        self.agent_pid: int = answer.get("pid", 0)
-        self.cluster: str = answer.get("cluster", "")
-        self.metadata_addrs: list[str] = answer.get("metadata_addrs", [])
-        # Agents of earlier releases have only their process id.
-        self.instance: str = answer.get("instance") or f"{self.cluster}-{self.agent_pid}"
+        if _REQUIRED_CAPABILITY not in answer.get("capabilities", ()):
+            advice = "install the same release of the program and the package, and run `torchfs agent stop`"
+            raise OSError(errno.EPROTO, f"the agent of torchfs {answer['version']} is too old: {advice}")
+        self.agent_pid: int = answer["pid"]
+        self.cluster: str = answer["cluster"]
+        self.metadata_addrs: list[str] = answer["metadata_addrs"]
+        self.instance: str = answer["instance"]
 
     def _set_timeout(self, seconds: float) -> None:
         if seconds != self._seconds:

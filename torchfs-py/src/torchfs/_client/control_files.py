@@ -6,13 +6,18 @@ from __future__ import annotations
 import errno
 import json
 import os
+import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Any, TypeVar, Union
 
 PathLike = Union[str, "os.PathLike[str]"]
 Result = TypeVar("Result")
+
+# The first release whose mounts get orders.
+_RELEASE_MIN = (0, 7)
 
 # Restarts of a mount that one request outlasts.
 _RESTARTS_MAX = 3
@@ -82,6 +87,14 @@ class Mount:
         """The counters of the mount since its server began."""
         return self._read("stats")
 
+    def _obstacle(self) -> str | None:
+        """Why the mount gets no orders, if it is too old."""
+        version = across_restart(Path(self._file("version")).read_text).strip()
+        release = re.match(r"(\d+)\.(\d+)", version)
+        if release and (int(release[1]), int(release[2])) < _RELEASE_MIN:
+            return f"the mount of torchfs {version} at {self.point} is too old: mount it again with a newer torchfs"
+        return None
+
     def _restarts(self) -> bytes | None:
         """A value that changes when the server of the mount is replaced, and its orders are gone."""
         try:
@@ -100,7 +113,7 @@ class Mount:
         return os.path.join(self.point, ".torchfs", name)
 
     def _open(self) -> int:
-        # Without O_CREAT, so that no file is created outside of a mount or on an older one.
+        # Without O_CREAT, so that no file is created outside of a mount.
         return os.open(self._file("schedule"), os.O_WRONLY | os.O_TRUNC)
 
     def _explained(self, error: OSError) -> OSError:

@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent
-from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import is_url, path_of
 
 _ATTRIBUTE = "user.torchfs.frozen"
@@ -89,7 +88,7 @@ def reading(roots: Iterable[SnapshotRoot], is_bound: Callable[[], bool] = bool) 
 
 
 def is_frozen_locally(path: str) -> bool:
-    """Whether a local path leads into a snapshot. Raises if a mount cannot tell."""
+    """Whether a local path leads into a snapshot."""
     if not hasattr(os, "getxattr"):
         return False
     try:
@@ -97,10 +96,6 @@ def is_frozen_locally(path: str) -> bool:
     except OSError as error:
         if error.errno not in (errno.ENODATA, errno.ENOTSUP, errno.EPERM, *NOWHERE):
             raise
-        # The name of a snapshot has `@`.
-        if error.errno == errno.ENODATA and "@" in os.path.realpath(path) and "@" in (MountTable().locate(path) or ("", ""))[1]:
-            reason = "the mount is too old to distinguish snapshots from other directories: mount it again with a newer torchfs"
-            raise OSError(errno.EOPNOTSUPP, reason, path) from None
         return False
 
 

@@ -121,7 +121,7 @@ class OpenFile:
         handle = self._handle
         if handle is None or url_reads.log is not None:
             return False
-        pieces = striped_reads.pieces_of(offsets, lengths) if handle.answer.get("streams", 1) > 1 else []
+        pieces = striped_reads.pieces_of(offsets, lengths) if handle.answer["streams"] > 1 else []
         return bool(pieces) and striped_reads.read(self.agent, self.path, handle.answer, pieces, into())
 
     def _read_into(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> None:
@@ -214,7 +214,7 @@ class Upload:
 
 
 class PendingCopy(Upload):
-    """An upload that shares the present content of `source`. An agent of an earlier release fails with EOPNOTSUPP."""
+    """An upload that shares the present content of `source`."""
 
     def __init__(self, agent: Agent, source: str, path: str) -> None:
         self.agent, self.path, self.start = agent, path, None

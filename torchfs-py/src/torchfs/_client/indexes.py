@@ -47,12 +47,12 @@ class FrozenDirectory:
     has_index: bool
     # Whether the index has no links, special files or unfinished uploads below it.
     is_plain: bool
-    # As in agent-protocol.md. An agent of an earlier release reports none.
+    # As in agent-protocol.md.
     state_ids: tuple[str, ...] = ()
 
     @staticmethod
     def open(agent: Agent, path: str) -> FrozenDirectory | None:
-        """None for live data, and for a path that leads to no directory. The agent needs "indexes"."""
+        """None for live data, and for a path that leads to no directory."""
         try:
             answer = agent.answers({"op": "open_frozen", "path": path}, path=path, repeatable=True)[-1]
         except OSError as error:
@@ -65,7 +65,7 @@ class FrozenDirectory:
             warn(f"{url_of(path)} is listed without its index: {reason}")
         index = answer["index"]
         is_plain = index is not None and not (index["links"] or index["special_files"] or index["has_uploads"])
-        state_ids = tuple(answer.get("state_ids") or ())
+        state_ids = tuple(answer["state_ids"] or ())
         return FrozenDirectory(agent, path, answer["inode"], answer["snapshot"], index is not None, is_plain, state_ids)
 
     def select(self, of: str, suffixes: Sequence[str] | None) -> tuple[IndexedListing, list[RowGroup]] | None:
@@ -80,7 +80,7 @@ class FrozenDirectory:
             return None
         groups = [RowGroup(*each[:5]) for answer in answers for each in answer["groups"]]
         last = answers[-1]
-        return IndexedListing(self, of, chosen, last["count"], last["bytes"], last.get("large", True)), groups
+        return IndexedListing(self, of, chosen, last["count"], last["bytes"], last["large"]), groups
 
     def select_large(self, of: str, suffixes: Sequence[str]) -> tuple[IndexedListing, list[RowGroup]] | None:
         """As `select`, if the files are so many that the library would leave them in the index."""
@@ -97,7 +97,7 @@ class IndexedListing:
     suffixes: tuple[str, ...] | None
     count: int = field(compare=False)
     total_bytes: int = field(compare=False)
-    # An agent of an earlier release does not tell it. The index serves any number of files.
+    # Whether the library would leave so many files in the index.
     is_large: bool = field(default=True, compare=False)
 
     is_indexed: ClassVar[bool] = True
@@ -136,7 +136,7 @@ class IndexedListing:
         wanted = array("I", numbers)
         agent = self.directory.agent
         path = self.directory.path
-        fields = {"directory": path, **self.fields, **({"names": True} if with_names and agent.can("datasets") else {})}
+        fields = {"directory": path, **self.fields, **({"names": True} if with_names else {})}
         results: list[bytes] = []
         names: list[str] = []
         for some in map(wanted.__getitem__, spans(len(wanted))):
@@ -148,5 +148,5 @@ class IndexedListing:
                 rows = self.rows(some)
                 agent.note_reads(rows.names(), rows.offsets, found, path)
             if with_names:
-                names += answer.get("names") or self.names(some)
+                names += answer["names"]
         return results, names

@@ -24,10 +24,10 @@ class Listing:
     sizes: array[int] | None = field(default=None, compare=False)
     # The number of symbolic links, which are not listed.
     links: int = 0
-    # Lets an order consist of indices. An agent of an earlier release has none.
+    # Lets an order consist of indices.
     digest: str | None = None
-    # The number of pipes, sockets and devices, which are not listed. An agent of an earlier release does not tell it.
-    special_files: int | None = None
+    # The number of pipes, sockets and devices, which are not listed.
+    special_files: int = 0
     # The inode of its directory in a snapshot, to which requests are bound, and the ids of that snapshot.
     bound: int | None = None
     snapshot_id: str | None = None

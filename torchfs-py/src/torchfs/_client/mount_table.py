@@ -60,8 +60,7 @@ def _parsed(words: list[bytes]) -> MountedDirectory:
     separator = words.index(b"-", 6)
     root, point, kind, source = map(_unescaped, (*words[3:5], *words[separator + 1 : separator + 3]))
     device = os.makedev(*map(int, words[2].split(b":")))
-    # Earlier releases made the second form as root.
-    if kind != "fuse.torchfs" and (kind, source) != ("fuse", "torchfs"):
+    if kind != "fuse.torchfs":
         return MountedDirectory(point, None, None, device)
     addresses, _, directory = source.partition(":/")
     if ":" not in addresses and directory.startswith("/"):

@@ -183,9 +183,9 @@ def sync_on(connection: Connection) -> None:
 
 
 def refusal_in(answer: dict[str, Any]) -> OSError | None:
-    """The error in the answer to `sync`. An agent without this request queues nothing."""
+    """The error in the answer to `sync`."""
     error = answer.get("error")
-    return OSError(error["errno"], error["message"]) if error and error["errno"] != errno.EOPNOTSUPP else None
+    return OSError(error["errno"], error["message"]) if error else None
 
 
 def _refusal(connection: Connection) -> OSError | None:

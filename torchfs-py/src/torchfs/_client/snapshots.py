@@ -10,15 +10,11 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from torchfs._client.agent import Agent, agent_for, errors_of, header_parts
-from torchfs._client.capabilities import too_old
 from torchfs._client.connection import Header
 from torchfs._client.mount_table import MountTable
 from torchfs._client.urls import PREFIX, is_url, path_of, url_of
 from torchfs.mount import PathLike
 from torchfs.notices import warn
-
-# The fields and requests that need the capability "snapshot_details".
-_DETAILS = {"message", "protect", "protect_snapshot", "unprotect_snapshot"}
 
 
 class Difference(NamedTuple):
@@ -45,38 +41,31 @@ class Snapshot:
     def __init__(self, agent: Agent, description: Header) -> None:
         self._agent = agent
         self._digest: str | None = description["digest"]
-        self._state_ids: tuple[str, ...] = tuple(description.get("state_ids", ()))
+        self._state_ids: tuple[str, ...] = tuple(description["state_ids"])
         self.id: str = description["id"]
         self.url = url_of(description["path"])
         self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, UTC)
         self.files: int = description["files"]
         self.bytes: int = description["bytes"]
-        self._details: Header | None = description if "message" in description else None
+        self._details = description
 
     @property
     def message(self) -> str:
-        return str(self._known_details()["message"])
+        return str(self._details["message"])
 
     @property
     def token(self) -> str | None:
-        token: str | None = self._known_details()["token"]
+        token: str | None = self._details["token"]
         return token
 
     @property
     def token_name(self) -> str | None:
-        name: str | None = self._known_details()["token_name"]
+        name: str | None = self._details["token_name"]
         return name
 
     @property
     def protected(self) -> bool:
-        return bool(self._known_details()["protected"])
-
-    def _known_details(self) -> Header:
-        # An agent of release 0.3 does not tell them, and an object that was pickled then lacks the attribute.
-        details: Header | None = getattr(self, "_details", None)
-        if details is None:
-            raise too_old("for the messages, tokens and protection of snapshots", self.url)
-        return details
+        return bool(self._details["protected"])
 
     def __repr__(self) -> str:
         return f"<Snapshot {self.url} {self.id}>"
@@ -137,12 +126,11 @@ class Snapshot:
 
     def _set_protection(self, op: str, *, protected: bool) -> None:
         self._request({"op": op})
-        if details := getattr(self, "_details", None):
-            self._details = {**details, "protected": protected}
+        self._details = {**self._details, "protected": protected}
 
     def _request(self, header: Header, *, repeatable: bool = True) -> list[Header]:
         path = path_of(self.url)
-        return _answers(self._agent, {**header, "path": path, "id": self.id}, path, repeatable=repeatable)
+        return self._agent.answers({**header, "path": path, "id": self.id}, path=path, repeatable=repeatable)
 
     def _path_in_cluster(self, place: PathLike) -> str:
         if is_url(place):
@@ -189,7 +177,7 @@ def snapshot(
     agent, path = _locate(url, meta)
     if label is not None:
         header = {"op": "create_snapshot", "path": path, "label": label, "exist_ok": exist_ok, **details}
-        answer = _answers(agent, header, path, repeatable=exist_ok)[-1]
+        answer = agent.answers(header, path=path, repeatable=exist_ok)[-1]
         if count := answer.get("outside_links"):
             links = "a symbolic link leads" if count == 1 else f"{count:,} symbolic links lead"
             first = url_of(answer["first_outside_link"])
@@ -208,7 +196,7 @@ def snapshot(
 def snapshots(url: PathLike | None = None, *, meta: str | None = None) -> list[Snapshot]:
     """The snapshots that can be read, sorted by URL. With `url`: those of this directory and of all below it."""
     agent, path = _locate(PREFIX if url is None else url, meta)
-    answers = _answers(agent, {"op": "list_snapshots"}, None, repeatable=True)
+    answers = agent.answers({"op": "list_snapshots"}, path=None, repeatable=True)
     ready = [each for answer in answers for each in answer.get("snapshots", ()) if each["state"] == "ready"]
     top = path.rstrip("/") + "/"
     return [
@@ -221,7 +209,7 @@ def snapshots_of(agent: Agent, paths: Sequence[str]) -> list[Snapshot | OSError 
     results: list[Snapshot | OSError | None] = []
     for part in header_parts(paths):
         some = list(paths[part])
-        answer = _answers(agent, {"op": "find_snapshots", "paths": some}, some[0], repeatable=True)[-1]
+        answer = agent.answers({"op": "find_snapshots", "paths": some}, path=some[0], repeatable=True)[-1]
         for found, error in zip(answer["snapshots"], errors_of(answer, some)):
             results.append(error if found is None else Snapshot(agent, found))
     return results
@@ -238,15 +226,3 @@ def _locate(place: PathLike, meta: str | None) -> tuple[Agent, str]:
             raise ValueError(f"{os.fsdecode(place)} is on a mount of {mount.url}, and snapshots need a cluster")
         raise ValueError(f"{os.fsdecode(place)} is not on a TorchFS mount: a path in the cluster begins with torchfs://")
     return agent_for(meta or found[0]), found[1]
-
-
-def _answers(agent: Agent, header: Header, path: str | None, *, repeatable: bool) -> list[Header]:
-    named = {header["op"], *header}
-    for capability, what, is_needed in (
-        ("snapshots", "snapshots", True),
-        ("indexes", "the indexes of snapshots", named & {"index", "index_snapshot"}),
-        ("snapshot_details", "the messages and protection of snapshots", named & _DETAILS),
-    ):
-        if is_needed and not agent.can(capability):
-            raise too_old(f"for {what}", path and url_of(path))
-    return agent.answers(header, path=path, repeatable=repeatable)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from posixpath import join
 
-from torchfs._client import earlier_agents
 from torchfs._client.agent import Agent
 from torchfs._client.urls import url_of
 from torchfs.notices import warn
@@ -19,39 +17,26 @@ class StagedDirectory:
     agent: Agent
     target: str
     path: str
-    # None with an agent of an earlier release.
-    inode: int | None
+    inode: int
 
     @staticmethod
     def begin(agent: Agent, target: str) -> StagedDirectory:
         with agent.durable():
-            if not agent.can("staged_directories"):
-                return StagedDirectory(agent, target, earlier_agents.stage(agent, target), None)
             answer = agent.request({"op": "stage_directory", "to": target}, path=target)
             return StagedDirectory(agent, target, answer["from"], answer["inode"])
 
     def mkdir(self, relative: str, mode: int) -> None:
-        if self.inode is None:
-            self.agent.mkdir(join(self.path, relative), mode=mode)
-        else:
-            self._request("mkdir_staged", directory=relative, mode=mode)
+        self._request("mkdir_staged", directory=relative, mode=mode)
 
-    def publish(self, *, may_take_two_steps: bool = False) -> None:
-        """may_take_two_steps: whether the target may be missing for a moment, if the agent cannot avoid that."""
+    def publish(self) -> None:
         with self.agent.durable():
-            if self.inode is None:
-                earlier_agents.publish(self.agent, self.path, self.target, may_take_two_steps=may_take_two_steps)
-            else:
-                self._request("publish_directory")
+            self._request("publish_directory")
 
     def abort(self) -> None:
         """Call it after any failure. Its own is only a warning."""
         try:
             with self.agent.durable(), suppress(FileNotFoundError):
-                if self.inode is None:
-                    earlier_agents.unpublish(self.agent, self.path)
-                else:
-                    self._request("abort_directory")
+                self._request("abort_directory")
         except OSError as error:
             warn(f"{url_of(self.path)} is left over until it expires: {error.strerror}")
 
@@ -62,7 +47,4 @@ class StagedDirectory:
 
 def unpublish(agent: Agent, path: str) -> None:
     """Removes a tree, which leaves its name at once."""
-    if agent.can("staged_directories"):
-        agent.request({"op": "unpublish", "path": path}, path=path)
-    else:
-        earlier_agents.unpublish(agent, path)
+    agent.request({"op": "unpublish", "path": path}, path=path)

@@ -1,4 +1,4 @@
-"""The names of unfinished work, for local paths and earlier agents. `is_staging_name` of the Rust library has the same rule."""
+"""The names of unfinished work, for local paths. `is_staging_name` of the Rust library has the same rule."""
 
 from __future__ import annotations
 

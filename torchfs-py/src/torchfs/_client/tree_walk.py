@@ -17,7 +17,6 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from torchfs._client.agent import FROZEN_VERSION, NOWHERE, Agent, Entry
-from torchfs._client.earlier_agents import may_have_unfinished
 from torchfs._client.frozen import SnapshotRoot, is_frozen_locally, live_link_error, marked_directories
 from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import Listing
@@ -79,8 +78,6 @@ class TreeWalk:
         self._links: list[str] = []
 
     def _bind(self) -> SnapshotRoot | None:
-        if not self._agent.can("indexes"):
-            return SnapshotRoot.find(self._agent, self.root)
         self.frozen = FrozenDirectory.open(self._agent, path_of(self.root))
         return SnapshotRoot(self._agent, self.root, self.frozen.inode) if self.frozen else None
 
@@ -106,10 +103,7 @@ class TreeWalk:
         if not (frozen and frozen.has_index) and len(found) * _machines() > _JOB_NAMES_MAX:
             remedy = "`torchfs snapshot index`" if self.snapshot else "a snapshot with an index: `torchfs snapshot`"
             warn(f"each of {_machines():,} machines lists the {len(found):,} files of {self.root}. Avoid that with {remedy}")
-        # An agent that counts no special files is of an earlier release, and also lists snapshots.
-        has_snapshots = found.special_files is None and self.snapshot is None and b"@" in found.text
-        differs = (self._follows_links and (found.links or found.special_files)) or may_have_unfinished(self._agent, found)
-        return None if has_snapshots or differs else found
+        return None if self._follows_links and (found.links or found.special_files) else found
 
     def files(self) -> Iterator[TreeEntry]:
         return (entry for entry in self.entries() if entry.identity is None)

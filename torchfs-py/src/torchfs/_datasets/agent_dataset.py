@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
@@ -16,10 +15,8 @@ from weakref import WeakValueDictionary
 
 from torchfs._client import url_reads
 from torchfs._client.agent import NOWHERE, Agent, path_column
-from torchfs._client.capabilities import too_old
 from torchfs._client.connection import Header, little_endian, os_error
 from torchfs._client.frozen import StaleFileError
-from torchfs._client.indexes import FrozenDirectory
 from torchfs._client.listing import spans
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs._datasets.indexed_files import IndexedFile, explained, file_version, refuse_live_files
@@ -63,9 +60,7 @@ class AgentDataset:
 
     @staticmethod
     def open(agent: Agent, urls: list[str], select: Header) -> AgentDataset:
-        header: Header = {"op": "open_dataset", "count": len(urls), "select": select}
-        if agent.can("dropped_datasets"):
-            header["dropped"] = _take_dropped()
+        header: Header = {"op": "open_dataset", "count": len(urls), "select": select, "dropped": _take_dropped()}
         payload = [path_column(list(map(path_of, urls)))]
         with closing(ScanProgress(0, f"finding {select['of']}")) as bar:
             answer = agent.request_with_progress(header, payload, lambda it: bar.show(it["scanned_bytes"], it["total_bytes"]))
@@ -83,7 +78,7 @@ class AgentDataset:
             id=answer["dataset"],
             is_indexed=answer["indexed"],
             snapshot_id=answer["snapshot"],
-            state_ids=tuple(answer.get("state_ids") or ()),
+            state_ids=tuple(answer["state_ids"] or ()),
             has_skipped=answer["skipped"] > 0,
             warnings=answer["warnings"],
         )
@@ -187,10 +182,6 @@ def open_records(
     """
     if not paths or not all(map(is_url, paths)):
         return walk(paths), None
-    if not agent.can("datasets"):
-        found = walk(paths)
-        warn_of_unused_index(agent, found)
-        return found, None
 
     try:
         dataset = AgentDataset.open(agent, paths, select)
@@ -208,7 +199,7 @@ def open_records(
                 raise
             return found, None
     else:
-        # An agent of an earlier release refuses neither splits nor live files.
+        # An agent of 0.7 refuses neither splits nor live files.
         if dataset.has_skipped or has_splits(paths, (file for file, _ in dataset.files)):
             walk(paths)
         else:
@@ -224,11 +215,3 @@ def _is_about_content(error: OSError, files: Versions, scan: Callable[[Versions]
         scan([refused])
         warn(f"each process scans these files, because the agent refuses {reason}")
     return refused is not None
-
-
-def warn_of_unused_index(agent: Agent, files: Versions) -> None:
-    """For an agent that opens no datasets."""
-    frozen = next((file for file, version in files if version.is_frozen), None)
-    directory = FrozenDirectory.open(agent, os.path.dirname(path_of(frozen))) if frozen and agent.can("indexes") else None
-    if directory and directory.has_index:
-        warn(str(too_old("to open records by their index, so each process scans the files", None).strerror))

@@ -19,7 +19,6 @@ from torchfs._client.handles import OpenFile
 from torchfs._client.urls import PREFIX, is_url, path_of
 from torchfs._datasets.common_prefix import common_prefix
 from torchfs.mount import find_mount
-from torchfs.notices import warn
 
 _ROOT = PREFIX + "/"
 
@@ -205,9 +204,6 @@ def _read_range(descriptor: int, offset: int, length: int) -> bytes:
 def _read_remote(
     agent: Agent, paths: Sequence[str], versions: Sequence[IndexedFile], offsets: Sequence[int], lengths: Sequence[int]
 ) -> list[Content]:
-    if not agent.can("versions"):
-        warn("the running agent is older than this package, so records are read slowly: stop it with `torchfs agent stop`")
-        return _read_by_handles(agent, paths, versions, offsets, lengths)
     results: list[Content] = []
     for start in range(0, len(paths), _READS_MAX):
         part = slice(start, start + _READS_MAX)

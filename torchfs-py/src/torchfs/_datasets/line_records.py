@@ -10,7 +10,7 @@ from functools import partial
 from heapq import nlargest
 from itertools import accumulate
 from operator import sub
-from typing import Any, NamedTuple
+from typing import Any
 
 from torchfs._client.agent import Agent, agent_for
 from torchfs._datasets.agent_dataset import AgentDataset, Versions, open_records
@@ -33,13 +33,6 @@ _ARRAY_PROBES = 64
 _ARRAY_PROBE_BYTES = 64
 
 
-class _IndexedLines(NamedTuple):
-    """The rows of a file in a pickle of release 0.5."""
-
-    listing: Any
-    rows: range
-
-
 class _LineIndex(OpenedIndex, FileRunsIndex):
     _parse: Callable[[str], Any] = str
 
@@ -51,15 +44,6 @@ class _LineIndex(OpenedIndex, FileRunsIndex):
         else:
             self._scan_rows(files)
             FileRunsIndex.__init__(self, agent, files, (len(each.offsets) for each in self._lines))
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        if self._is_indexed and self._dataset is None:
-            del self._lines
-            files = [(file, self._versions[number]) for number, file in enumerate(self.files)]
-            dataset = AgentDataset(self._agent, {"of": "lines"}, files, self._starts[1:], snapshot_id=self._snapshot_id)
-            dataset.state_ids = self._state_ids
-            self._attach(dataset, range(len(files)))
 
     def _copy_rows(self, dataset: AgentDataset) -> None:
         self._lines: list[ScannedLines] = list(map(dataset.rows, map(range, self._starts, self._starts[1:])))

@@ -34,13 +34,6 @@ class _DocumentIndex(FileRunsIndex):
         self._summaries = index.summary()
         super().__init__(agent, files, (each["documents"] for each in self._summaries))
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        if (kept := vars(self).pop("_documents", None)) is not None:
-            # A pickle of release 0.5.
-            self._index = DerivedIndex.in_memory(lambda writer: [_write_bounds(writer, dtype, [its]) for dtype, its in kept])
-            self._summaries = self._index.summary()
-
     def _ranges(self, positions: Iterable[int]) -> list[Range]:
         found = []
         for number, row in self._locate(positions):

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from torchfs._client.frozen import StaleFileError
 from torchfs._client.listing import spans
-from torchfs._datasets.agent_dataset import AgentDataset, Versions, warn_of_unused_index
+from torchfs._datasets.agent_dataset import AgentDataset
 from torchfs.records import Range, Record, RecordIndex
 
 _Result = TypeVar("_Result")
@@ -42,10 +42,6 @@ class OpenedIndex(RecordIndex):
             self._is_indexed = False
 
     def _copy_rows(self, dataset: AgentDataset) -> None:
-        raise NotImplementedError
-
-    def _scan_rows(self, files: Versions) -> None:
-        """Finds the rows without the agent's help."""
         raise NotImplementedError
 
     def _own_ranges(self, positions: Sequence[int]) -> list[Range]:
@@ -81,16 +77,11 @@ class OpenedIndex(RecordIndex):
         except OSError as error:
             if error.errno == errno.ESTALE and not isinstance(error, StaleFileError):
                 raise StaleFileError(error.errno, str(error.strerror).rpartition(": ")[2], error.filename) from None
-            is_too_old = error.errno in (errno.EINVAL, errno.EOPNOTSUPP) and not self._agent.can("datasets")
-            if error.errno != errno.EBADF and not is_too_old:
+            if error.errno != errno.EBADF:
                 raise
 
-        if self._is_indexed and not is_too_old:
+        if self._is_indexed:
             dataset.reopen()
             return request(dataset)
-        if self._is_indexed:
-            warn_of_unused_index(self._agent, dataset.files)
-            self._scan_rows(dataset.files)
-            self._is_indexed = False
         self._dataset = None
         return None

@@ -45,14 +45,6 @@ class _RowGroupIndex(FileRunsIndex):
         self._use(index)
         super().__init__(agent, files, (each.groups for each in self._summaries))
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__({name: state[name] for name in state.keys() - {"_footers", "_spans", "_firsts"}})
-        if "_footers" in state:
-            # A pickle of release 0.5.
-            files = [(file, self._versions[number]) for number, file in enumerate(self.files)]
-            footers = (footer[:-TRAILER_BYTES] for footer in state["_footers"])
-            self._use(DerivedIndex.in_memory(partial(_write_index, files, footers, self._columns)))
-
     def _use(self, index: DerivedIndex) -> None:
         summary = index.summary()
         self._index = index

@@ -57,12 +57,6 @@ class RecordLines(Sequence[str | None]):
         tree = dataset if isinstance(dataset, Node) else inspect_dataset(dataset)
         self._tree: Node = tree.fold(lambda leaf: self._add_leaf(leaf, agent), Selection, Concatenation)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_rows": {}, **state})
-        if root := vars(self).pop("_root", None):
-            self._first_files = {}
-            self._tree = root.converted(self._first_files)
-
     def __len__(self) -> int:
         return self._length
 
@@ -252,20 +246,3 @@ def _flat(samples: Sequence[_SampleRanges]) -> list[Range | None]:
 def record_indexes(dataset: Any) -> list[RecordIndex]:
     """The indexes of a dataset, also below subsets, concatenations and wrappers."""
     return inspect_dataset(dataset).record_indexes()
-
-
-class _PickledNode:
-    """A node of `RecordLines` in a pickle of release 0.5 or earlier."""
-
-    def converted(self, first_files: dict[Leaf, int]) -> Node:
-        fields = vars(self)
-        if "_whole" in fields:
-            return Selection(fields["_whole"].converted(first_files), fields["_chosen"])
-        if "_parts" in fields:
-            return Concatenation([part.converted(first_files) for part in fields["_parts"]], fields["_ends"])
-        leaf = Leaf("RecordDataset", len(fields["_records"] or ()), records=fields["_records"])
-        first_files[leaf] = fields["_first_file"]
-        return leaf
-
-
-_Leaf = _Selection = _Concatenation = _PickledNode

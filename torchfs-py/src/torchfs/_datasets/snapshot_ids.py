@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -52,7 +51,7 @@ def replace_ids(saved: str, snapshots: Iterable[StateIds]) -> str:
 
 
 def _bound_ids(leaf: Leaf) -> StateIds:
-    """Empty unless the leaf is bound to a snapshot. An agent of an earlier release reports only the snapshot's own id."""
+    """Empty unless the leaf is bound to a snapshot. An old pickle has only the snapshot's own id."""
     if leaf.listed is not None:
         own_id, state_ids = leaf.listed.snapshot_id, leaf.listed.state_ids
     else:
@@ -75,13 +74,7 @@ def _snapshots_of_leaves(leaves: Iterable[Leaf]) -> list[Snapshot]:
 
 
 def _snapshots_at(agent: Agent, paths: list[str]) -> list[Snapshot]:
-    try:
-        results = snapshots_of(agent, paths)
-    except OSError as error:
-        # With an agent of an earlier release, live data works as before.
-        if error.errno == errno.EOPNOTSUPP and not any("@" in path for path in paths):
-            return []
-        raise
+    results = snapshots_of(agent, paths)
     # The files of a dataset may not exist yet, and a scope may have them without their common directory.
     for result in results:
         if isinstance(result, OSError) and result.errno not in NOWHERE and not isinstance(result, PermissionError):

@@ -26,9 +26,6 @@ _NamedRecord = tuple[str, str, int, int]
 class TarIndex(OpenedIndex):
     """`names` has the name of each record in its archive."""
 
-    # Those of the chosen members. None stands for the samples of webdataset.
-    _suffixes: tuple[str, ...] | None
-
     def __init__(
         self, named: Iterable[tuple[str, str, int, int]], meta: str | None, *, _known: dict[str, IndexedFile] | None = None
     ) -> None:
@@ -40,15 +37,6 @@ class TarIndex(OpenedIndex):
                 yield file, offset, length
 
         self._fill(records(), meta, _known or {})
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(state)
-        if old := vars(self).pop("_archives", None):
-            self._suffixes = old.listing.suffixes
-            files = [(self.files[number], self._versions[number]) for number in old.numbers]
-            dataset = AgentDataset(self._agent, old.listing.fields["select"], files, old.ends, snapshot_id=self._snapshot_id)
-            dataset.state_ids = self._state_ids
-            self._attach(dataset, old.numbers)
 
     @cached_property
     def names(self) -> list[str]:
@@ -72,9 +60,6 @@ class TarIndex(OpenedIndex):
         self._offsets, self._lengths, _ = dataset.rows(range(len(self)))
         self._numbers = array("I", chain.from_iterable(map(repeat, self._file_numbers, dataset.counts())))
         self.names = dataset.names()
-
-    def _scan_rows(self, files: Versions) -> None:
-        vars(self).update(vars(_scanned(TarIndex, self._suffixes, self._agent.meta, files, keep_last=True)))
 
     def _samples(self, positions: Sequence[int]) -> list[Any]:
         return self._contents(positions)[0] if self._dataset else super()._samples(positions)
@@ -110,16 +95,6 @@ class _SampleIndex(TarIndex):
 
     def _payload(self, number: int, content: bytes) -> bytes:
         return ascii(self._decode(number, content)).encode()
-
-
-class _PickledArchives:
-    """The rows of an index in a pickle of release 0.4 or 0.5."""
-
-
-# The names in those pickles.
-IndexedArchives = _PickledArchives
-_TarOnIndex = TarIndex
-_SamplesOnIndex = _SampleIndex
 
 
 def tar_records(files: Files, *, suffixes: Suffixes | None = None, keep_last: bool = False, meta: str | None = None) -> TarIndex:
@@ -168,7 +143,6 @@ def _open(
     if dataset.warnings and not keep_last:
         raise _replacement_error(dataset.warnings[0])
     index = kind.__new__(kind)
-    index._suffixes = suffixes
     index._adopt(dataset)
     return index, archives
 

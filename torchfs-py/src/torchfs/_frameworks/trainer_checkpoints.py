@@ -48,8 +48,7 @@ class CheckpointCallback(TrainerCallback):
     If it fails, all ranks raise OSError at the next step. In both modes, SIGTERM waits for a running copy.
     """
 
-    # A pickle of an earlier release lacks these.
-    _is_background = _has_warned = False
+    _has_warned = False
     _stale_steps: frozenset[int] = frozenset()
 
     def __init__(self, url: str | os.PathLike[str], *, meta: str | None = None, background: bool = False) -> None:
@@ -203,7 +202,7 @@ class CheckpointCallback(TrainerCallback):
 
     def _publish(self, staged: StagedDirectory, kept: set[int | None], limit: int | None) -> None:
         self._fs.pipe_file(f"{staged.path}/{_SEQUENCE}", b"%d\n" % (max(self._saves().values(), default=0) + 1))
-        staged.publish(may_take_two_steps=True)
+        staged.publish()
         self._fs.sync()
         self._remove_outdated(kept, limit)
 

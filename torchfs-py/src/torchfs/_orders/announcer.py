@@ -15,7 +15,7 @@ from typing import Any
 from torchfs._orders.loop_timer import TimedEpoch
 from torchfs._orders.named_plan import NamedPlan
 from torchfs._orders.samples import SampleFiles
-from torchfs._samplers.ranks import read_here, side_by_side
+from torchfs._samplers.ranks import side_by_side
 from torchfs._samplers.rehearsal import (
     SAMPLES_MAX,
     Draw,
@@ -88,7 +88,6 @@ class Announcer:
         self.epoch = epoch
         self.gather = gather
         self.rehearses = True
-        self.is_new = True
         self._named: NamedPlan | None = None
         self._predicted: Order | None = None
         self._wrong_predictions = 0
@@ -104,12 +103,11 @@ class Announcer:
         """`iter(sampler)`, which announces its order just before it yields the first item."""
         if getattr(_thread, "announcing", False) or not reading.files.lines:
             return iter(sampler)
-        self.is_new = False
         return _AnnouncingIterator(_Pass(self, sampler, reading))
 
     def part_samples(self, reading: Reading) -> int | None:
         """How many samples are announced at a time, or None if the order cannot have parts."""
-        if self.gather or not reading.files.named:
+        if self.gather:
             return None
         return min(reading.files.part_samples, max(2 * len(reading.files.lines), _ENDLESS_PART_SAMPLES))
 
@@ -132,10 +130,10 @@ class Announcer:
         ahead = (epoch or 0) + self._step if reading.epoch is None else reading.epoch + 1
         return partial(self._predict, sampler, reading, ahead)
 
-    def begin(self, sampler: Any, reading: Reading, now: Draw) -> bool:
+    def begin(self, reading: Reading, now: Draw) -> bool:
         """Announces the order that is read now, or its first part. Returns whether there was one."""
         quietly(self.await_part)
-        order = self._order(sampler, reading, now, reading.skipped)
+        order = self._order(reading, now, reading.skipped)
         if order is None:
             return False
         self._note_end(reading, now)
@@ -143,25 +141,22 @@ class Announcer:
         if predicted is not None:
             self._wrong_predictions = 0 if order == predicted else self._wrong_predictions + 1
         first, self.epoch = self.epoch, None
-        if reading.files.named:
-            earlier = self._named.begun if self._named and reading.overlaps else None
-            number = self._number(reading, first) if earlier is None else earlier + 1
-            self._named_plan(reading).begin(number, order, overlaps=earlier is not None)
-        else:
-            reading.files.plan.begin(self, order, epoch=first, at_least=self._last_epoch or 0)
+        earlier = self._named.begun if self._named and reading.overlaps else None
+        number = self._number(reading, first) if earlier is None else earlier + 1
+        self._named_plan(reading).begin(number, order, overlaps=earlier is not None)
         return True
 
-    def extend(self, sampler: Any, reading: Reading, part: Draw, position: int) -> bool:
+    def extend(self, reading: Reading, part: Draw, position: int) -> bool:
         """Announces the next part of the order, while the item at `position` is read. Returns True."""
-        order, plan = self._order(sampler, reading, part, part.first), self._named_plan(reading)
+        order, plan = self._order(reading, part, part.first), self._named_plan(reading)
         self._note_end(reading, part)
         if order and not plan.extend(order):
-            plan.renew(self._order(sampler, reading, part, position) or order)
+            plan.renew(self._order(reading, part, position) or order)
         return True
 
-    def start_extending(self, sampler: Any, reading: Reading, part: Draw, position: int) -> bool:
+    def start_extending(self, reading: Reading, part: Draw, position: int) -> bool:
         """`extend` in a thread, because the agent takes seconds for a part on an index. `await_part` must follow."""
-        self._sender = _Sender(partial(self.extend, sampler, reading, part, position))
+        self._sender = _Sender(partial(self.extend, reading, part, position))
         return True
 
     def await_part(self) -> bool:
@@ -176,17 +171,14 @@ class Announcer:
         if self._wrong_predictions >= _WRONG_MAX:
             return
         self._predicted = order
-        if reading.files.named:
-            plan = self._named_plan(reading)
-            plan.expect((plan.begun or 0) + (max(self._step, 1) if reading.epoch is None else 1), order)
-        else:
-            reading.files.plan.expect(self, order)
+        plan = self._named_plan(reading)
+        plan.expect((plan.begun or 0) + (max(self._step, 1) if reading.epoch is None else 1), order)
 
-    def renew(self, sampler: Any, reading: Reading, now: Draw, position: int) -> None:
+    def renew(self, reading: Reading, now: Draw, position: int) -> None:
         """Announces the items from `position` on again if their receiver has lost them. With `gather`, the next epoch does."""
         is_sending = self._sender is not None and self._sender.is_running()
         if self._named and not self.gather and not is_sending and self._named.is_lost():
-            rest = self._order(sampler, reading, now, max(position, reading.skipped))
+            rest = self._order(reading, now, max(position, reading.skipped))
             if rest is not None:
                 self._named.renew(rest)
 
@@ -200,16 +192,16 @@ class Announcer:
     def timed_epoch(self) -> TimedEpoch | None:
         if self._named is None or self._named.begun is None:
             return None
-        return TimedEpoch(self._named.shared.mount, self._named.name, self._named.begun, self.batches)
+        return TimedEpoch(self._named.mount, self._named.name, self._named.begun, self.batches)
 
     def withdraw(self) -> None:
         quietly(self.await_part)
         if self._named:
             self._named.withdraw()
 
-    def take_unknown(self, reading: Reading) -> str | None:
+    def take_unknown(self) -> str | None:
         """The warning about samples without a file, once."""
-        return (self._named or reading.files.plan).take_unknown()
+        return self._named.take_unknown() if self._named else None
 
     def _note_end(self, reading: Reading, part: Draw) -> None:
         end = part.end if reading.items is None else min(part.end, reading.items - reading.prefetched)
@@ -217,7 +209,8 @@ class Announcer:
 
     def _named_plan(self, reading: Reading) -> NamedPlan:
         if self._named is None:
-            self._named = NamedPlan.take(reading.files.plan, self.label)
+            assert reading.files.mount is not None
+            self._named = NamedPlan.take(reading.files.mount, self.label)
             weakref.finalize(self, self._named.retire).atexit = False
         self._named.outlasts_reader = not reading.by_loader
         return self._named
@@ -243,16 +236,16 @@ class Announcer:
             samples = self.part_samples(reading) or SAMPLES_MAX
             items = numbered(items_of(reading.restart(ahead)), reading.files.numbering)
             first = draw(ahead, items, reading.items_ahead, samples, self.first_part(reading, 0))
-            return self._order(ahead, reading, first, 0)
+            return self._order(reading, first, 0)
         except Exception:
             # The sampler may have no such epoch. If it has, the error comes again then.
             return None
 
-    def _order(self, sampler: Any, reading: Reading, drawn: Draw, skipped: int) -> Order | None:
+    def _order(self, reading: Reading, drawn: Draw, skipped: int) -> Order | None:
         """The order to announce, or None if another process announces it or it is empty."""
         own, lines = drawn.indices_from(skipped), reading.files.lines
         batch_size = reading.batch_size or drawn.batch_size
-        orders = self.gather(own[:]) if self.gather else [own] if reading.files.named else read_here(sampler, own)
+        orders = self.gather(own[:]) if self.gather else [own]
         indices = side_by_side(orders, batch_size or 1) if orders else None
         if not orders or not indices:
             return None
@@ -321,8 +314,7 @@ class _Pass:
         first, is_announced = self._begin(real)
         yield from first
         if is_announced and self._part:
-            if reading.files.named:
-                real = self._renewing(real)
+            real = self._renewing(real)
             if self._first_part:
                 yield from self._following_growing(real)
             else:
@@ -356,8 +348,8 @@ class _Pass:
             warn(f"an order is not announced, but training continues: {self._obstacle}")
         # Other ranks wait in `gather`, also for an empty order.
         self._part = now or Draw(())
-        is_announced = quietly(announcer.begin, self._sampler, reading, self._part)
-        if unknown := announcer.take_unknown(reading):
+        is_announced = quietly(announcer.begin, reading, self._part)
+        if unknown := announcer.take_unknown():
             warn(unknown)
         return first, bool(is_announced)
 
@@ -410,7 +402,7 @@ class _Pass:
         if not self._part.is_cut and self._rehearsal and self._rehearsal.ahead:
             quietly(self._announcer.expect, self._reading, self._rehearsal.ahead)
 
-    def _extend(self, announce: Callable[[Any, Reading, Draw, int], bool], position: int) -> bool:
+    def _extend(self, announce: Callable[[Reading, Draw, int], bool], position: int) -> bool:
         """Announces the next part. Returns False after a warning."""
         part = self._next_part()
         if part is None:
@@ -419,7 +411,7 @@ class _Pass:
         # The last part may begin with a short batch.
         part.earlier, part.batch_size = self._part, self._part.batch_size
         self._part.earlier, self._part = None, part
-        return bool(quietly(announce, self._sampler, self._reading, part, position))
+        return bool(quietly(announce, self._reading, part, position))
 
     def _next_part(self) -> Draw | None:
         """The rehearsal goes on beside a list, because it predicts the next epoch."""
@@ -432,7 +424,7 @@ class _Pass:
         every = 1 if self._part.batch_size else _SAMPLES_PER_CHECK
         for position, item in enumerate(real, 1):
             if position % every == 0:
-                quietly(self._announcer.renew, self._sampler, self._reading, self._part, position)
+                quietly(self._announcer.renew, self._reading, self._part, position)
                 items = range(position + 1 - every, position + 1)
                 quietly(self._announcer.check, self._reading, items, self._part.batch_size or every)
             yield item

@@ -178,7 +178,8 @@ class _Feed:
             raise self._error
         order, files = self._order(part), self._files
         if order and files:
-            self._plan = plan = NamedPlan.take(files.plan, with_worker(name or files.label))
+            assert files.mount is not None
+            self._plan = plan = NamedPlan.take(files.mount, with_worker(name or files.label))
             plan.outlasts_reader = True
             with _lock:
                 self._attempt(plan.begin, (0 if plan.begun is None else plan.begun + 1) if epoch is None else epoch, order)

@@ -31,7 +31,7 @@ from torchfs._orders.recorded_files import recorded_files
 from torchfs._orders.samples import SampleFiles, whole
 from torchfs._orders.shards import ShardHook, announce_shards, is_stream
 from torchfs._reads.table_io import absolute_location
-from torchfs._samplers.ranks import ranks_clash, refuse_divided_twice
+from torchfs._samplers.ranks import refuse_divided_twice
 from torchfs._samplers.rehearsal import layers_of
 from torchfs._samplers.repeaters import repeater_in
 from torchfs._samplers.standin import StandIn, own_attributes
@@ -345,8 +345,8 @@ def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
     """Who announces the pass that `loader` starts now, and how it is read."""
     training, role = _role_of(loader) or (None, None)
     wrapper, request = _wrapper_in(sampler), _request_of(loader)
-    if wrapper is not None and (wrapper._announcer.gather or not wrapper._reading.files.named):
-        # It announces for several ranks.
+    if wrapper is not None and (wrapper._announcer.gather or wrapper._reading.files.mount is None):
+        # It announces for several ranks, or nothing.
         return None
     if wrapper is not None:
         files, announcer = wrapper._reading.files, wrapper._announcer
@@ -362,8 +362,6 @@ def _prepare(loader: Any, sampler: Any) -> tuple[Announcer, Reading] | None:
     # Persistent workers keep their copy of the dataset.
     if wrapper is None and not loader.persistent_workers:
         files.refresh(loader.dataset)
-    if files.lines and not files.named and announcer.is_new and ranks_clash(sampler):
-        warn("the mount is too old to track an order for each rank, so the ranks replace each other's: update it")
     return announcer, _reading(loader, files, role)
 
 

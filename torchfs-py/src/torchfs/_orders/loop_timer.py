@@ -28,7 +28,6 @@ class LoopTimer:
     def __init__(self, epoch: Callable[[], TimedEpoch | None]) -> None:
         self._epoch = epoch
         self._taken = 0
-        self._is_accepted: bool | None = None
         # These count from the last report.
         self._since: float | None = None
         self._batches = 0
@@ -60,9 +59,6 @@ class LoopTimer:
         self._waited = 0.0
         if (timed := self._epoch()) is None:
             return
-        if self._is_accepted is None:
-            self._is_accepted = timed.mount.announced().get("loop_time") is True
-        if self._is_accepted:
-            # The reads of the loader report a mount that is gone.
-            with suppress(OSError):
-                timed.mount.announce({"name": timed.name, "epoch": timed.epoch, "loop_time": figures}, ())
+        # The reads of the loader report a mount that is gone.
+        with suppress(OSError):
+            timed.mount.announce({"name": timed.name, "epoch": timed.epoch, "loop_time": figures}, ())

@@ -1,4 +1,4 @@
-"""`NamedPlan`: the epochs of one loader under its own name, on a mount that follows many orders."""
+"""`NamedPlan`: the epochs of one loader under its own name."""
 
 from __future__ import annotations
 
@@ -17,20 +17,25 @@ from torchfs._orders.orders import NamedOrder
 from torchfs._orders.read_check import ReadCheck
 from torchfs._orders.samples import part_lines
 from torchfs.agent_mount import AgentMount
-from torchfs.plan import EpochPlan, Order
+from torchfs.mount import Mount
+from torchfs.plan import Order
+
+# The plans without a reader, by `_spare_key`.
+_spare: dict[tuple[int, object, str], list[NamedPlan]] = {}
 
 
 class NamedPlan:
     """When its loader is gone, the next one with the same label takes over. So a new loader for each epoch keeps the name."""
 
-    def __init__(self, shared: EpochPlan, label: str) -> None:
-        self.shared, self.label = shared, label
+    def __init__(self, mount: Mount, label: str) -> None:
+        self.mount = mount
+        self.label = label
         self.begun: int | None = None
         # That of the begun epoch. Asking the order would wait for a part that is being sent.
         self.name = label
         # A program that draws from a sampler itself may read the files after the sampler is gone.
         self.outlasts_reader = True
-        self._order = NamedOrder(shared.mount, with_rank(label))
+        self._order = NamedOrder(mount, with_rank(label))
         self.check = ReadCheck(self._order)
         # It changes whenever an epoch begins.
         self.passes = 0
@@ -38,14 +43,14 @@ class NamedPlan:
         self._unknown: str | None = None
 
     @staticmethod
-    def take(shared: EpochPlan, label: str) -> NamedPlan:
-        spare = shared.spare.get((os.getpid(), label))
-        return spare.pop() if spare else NamedPlan(shared, label)
+    def take(mount: Mount, label: str) -> NamedPlan:
+        spare = _spare.get(_spare_key(mount, label))
+        return spare.pop() if spare else NamedPlan(mount, label)
 
     def retire(self) -> None:
         if not self.outlasts_reader:
             self.withdraw()
-        self.shared.spare.setdefault((os.getpid(), self.label), []).append(self)
+        _spare.setdefault(_spare_key(self.mount, self.label), []).append(self)
 
     def begin(self, epoch: int, order: Order, *, overlaps: bool = False) -> None:
         """Announces that `order` is read now. Raises OSError if the mount refuses.
@@ -79,7 +84,7 @@ class NamedPlan:
         return next((each for each in self._order.epochs() if each["epoch"] == self.begun), None)
 
     def extend(self, part: Order) -> bool:
-        """Appends to the epoch that is read. Returns False if the mount does not have it, or is too old for parts."""
+        """Appends to the epoch that is read. Returns False if the mount does not have it."""
         try:
             self._announce(self.begun or 0, part, continues=True)
         except OSError as error:
@@ -125,8 +130,8 @@ class NamedPlan:
                 self._order.announce_indices(epoch, lines.files.directory, lines.digest, numbers, **fields)
                 return
             except OSError as error:
-                # The directory has other files by now, or an agent of an earlier release has taken over.
-                if error.errno not in (errno.ESTALE, errno.EOPNOTSUPP) or "select" in fields:
+                # The directory has other files by now.
+                if error.errno != errno.ESTALE or "select" in fields:
                     raise
                 lines.digest = None
         # A part of indices, or the order of `gather`, can exceed a text.
@@ -138,8 +143,7 @@ class NamedPlan:
     def _announce_records(self, epoch: int, lines: RecordLines, indices: Sequence[int], **fields: int) -> None:
         if fields.get("begins"):
             lines.restart()
-        mount = self._order.mount
-        if isinstance(mount, AgentMount) and mount.agent.can("datasets") and (by_sources := lines.source_order(indices)):
+        if isinstance(self.mount, AgentMount) and (by_sources := lines.source_order(indices)):
             try:
                 self._order.announce_sources(epoch, lines.files, by_sources, **fields)
                 return
@@ -150,6 +154,10 @@ class NamedPlan:
                 lines.restart()
         files = lines.files[:]
         self._order.announce_records(epoch, files, lines.ranges(indices, files), **fields)
+
+
+def _spare_key(mount: Mount, label: str) -> tuple[int, object, str]:
+    return os.getpid(), mount.agent if isinstance(mount, AgentMount) else mount.point, label
 
 
 def with_rank(label: str) -> str:

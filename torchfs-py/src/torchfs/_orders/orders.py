@@ -29,25 +29,6 @@ _RESTART_CHECK_INTERVAL = 0.2
 _HOST_PID_NAMESPACE = 0xEFFFFFFC
 
 
-def follows_names(mount: Mount) -> bool:
-    """Whether `mount` accepts named orders. Older mounts follow one sequence of epochs."""
-    return "names" in mount.announced()
-
-
-def takes_ranges(mount: Mount) -> bool:
-    """Whether the orders of `mount` may have ranges. Older mounts prefetch whole files."""
-    return isinstance(mount, AgentMount) or mount.announced().get("ranges") is True
-
-
-def require_names(mount: Mount) -> None:
-    """Raises OSError (ENOTSUP) unless `mount` accepts named orders."""
-    if not follows_names(mount):
-        # An error of the mount itself, such as ENOTCONN, is the better explanation.
-        mount.stats()
-        reason = "the mount is too old to track several orders: mount it again with a newer torchfs"
-        raise OSError(errno.ENOTSUP, reason, mount.point)
-
-
 class NamedOrder:
     """The orders of one reader, such as a data loader of one rank. The mount follows them independently of all others.
 
@@ -80,7 +61,6 @@ class NamedOrder:
         """Announces the files of `epoch`, and withdraws later epochs. Lines that are None are left out.
 
         With `begins`, the epoch is read now, so earlier epochs are withdrawn too. An epoch without files is not announced.
-        The error is ENOTSUP if the mount is too old for names.
         """
         files = [line for line in lines if line is not None]
         self.announce_lines(epoch, files.__iter__, begins=begins, workers=workers, batch_size=batch_size)
@@ -93,9 +73,6 @@ class NamedOrder:
             return
         with _lock:
             claim = self._claimed()
-            if claim.until is None:
-                require_names(self.mount)
-                claim.until = "exit"
             header = {"name": claim.name, "epoch": epoch, **{key: value for key, value in optional.items() if value}}
             if optional.get("begins") or not claim.announced:
                 claim.note_server()
@@ -175,7 +152,7 @@ class _Claim:
 
     mount: Mount
     name: str
-    until: str | None = None
+    until: str = "exit"
     announced: bool = False
     # The open file that keeps the orders alive, if `until` is "close".
     descriptor: int | None = None

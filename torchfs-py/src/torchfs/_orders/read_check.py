@@ -46,7 +46,7 @@ class ReadCheck:
             return
         self._due = 2 * self._drawn if is_due else self._due
         self._waste_due = time.monotonic() + _WASTE_SECONDS
-        reads = next((each for each in self._order.epochs() if each["epoch"] == epoch and "unnamed" in each), {})
+        reads = next((each for each in self._order.epochs() if each["epoch"] == epoch), {})
         if reads.get("backed_off"):
             if reads["unread_bytes"]:
                 self._warn(_waste(reads["unread_bytes"], files))

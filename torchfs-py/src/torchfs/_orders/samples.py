@@ -23,12 +23,10 @@ from torchfs._datasets.record_orders import RecordLines, RowLines, has_several_l
 from torchfs._datasets.sample_paths import Paths
 from torchfs._datasets.source_lines import SourceLines, other_paths, probe_rows, source_paths
 from torchfs._datasets.tree import Concatenation, Leaf, Node, Resized, Row, Selection, as_listed, entry_path, spread
-from torchfs._orders.orders import follows_names, takes_ranges
 from torchfs._orders.source_trees import announced_tree, given_sources
 from torchfs.agent_mount import AgentMount
 from torchfs.mount import Mount, PathLike, find_mount
 from torchfs.notices import warn
-from torchfs.plan import EpochPlan, plan_of
 from torchfs.records import Record
 
 # The samples in a part of an order. A cache evicts best if it knows whole epochs.
@@ -55,8 +53,6 @@ class SampleFiles:
     # The mean, rounded up.
     files_per_sample = 1
     mount: Mount | None = None
-    # Whether the mount follows an order for each loader.
-    named = False
     strict = False
     # Replaces the keys in an item of a sampler by the numbers of their samples, unless they are these numbers.
     numbering: Callable[[Any], Any] | None = None
@@ -138,14 +134,14 @@ class SampleFiles:
 
     @property
     def first_part_samples(self) -> int:
-        """How many samples a named order announces before its first batch. Later parts grow to `part_samples`."""
+        """How many samples an order announces before its first batch. Later parts grow to `part_samples`."""
         if isinstance(self.lines, SourceLines):
             return self.lines.first_part_samples
         return _FIRST_PART_INDEXED if self.is_indexed else self.part_samples
 
     @property
     def part_samples(self) -> int:
-        """How many samples a named order announces at a time."""
+        """How many samples an order announces at a time."""
         if isinstance(self.lines, SourceLines):
             return self.lines.part_samples
         if self.is_indexed:
@@ -153,11 +149,6 @@ class SampleFiles:
         if isinstance(self.lines, RecordLines):
             return max(_PART_RECORDS // self.files_per_sample, 1) if self.lines.files else _PART_LINES
         return _PART_INDICES if isinstance(self.lines, FileLines) and self.lines.digest else part_lines(self.lines)
-
-    @property
-    def plan(self) -> EpochPlan:
-        assert self.mount is not None
-        return plan_of(self.mount)
 
     def refuse(self, warning: str) -> None:
         self.lines = []
@@ -182,6 +173,8 @@ class SampleFiles:
             else:
                 self.is_indexed = isinstance(dataset, ConcatenatedDataset)
                 self._find_rows(rows, None)
+            if self.lines and self.mount and (obstacle := self.mount._obstacle()):
+                self.refuse(f"no order is announced: {obstacle}")
         except Exception as error:
             self.lines = []
             if self.strict or isinstance(error, Warning):
@@ -205,7 +198,7 @@ class SampleFiles:
             _check_leaves(tree)
         self._probes = _probes_of(tree)
         agent = tree.first_agent()
-        has_sources = tree.record_indexes() or (agent and has_several_listings(tree) and agent.can("datasets"))
+        has_sources = tree.record_indexes() or (agent and has_several_listings(tree))
         if earlier == self._probes and isinstance(self.lines, RecordLines) and has_sources:
             # New lines would not equal those of the predicted epoch.
             return
@@ -236,12 +229,10 @@ class SampleFiles:
                 return False
         if mount is None:
             self.refuse(f"{self._given_mount or paths[0]} is not on a TorchFS mount, so no order is announced")
-        elif not takes_ranges(mount):
-            self.refuse(f"{mount.point} is too old to prefetch ranges, so no order is announced: mount it with a newer torchfs")
         else:
             self.mount = mount
             self.snapshot_roots = snapshot_roots(tree)
-            self.named = self.is_indexed = True
+            self.is_indexed = True
             self.lines = SourceLines(tree, mount.point, probes)
             self.files_per_sample = self.lines.ranges_per_sample
             if self.lines.is_partial:
@@ -261,12 +252,11 @@ class SampleFiles:
         if any(isinstance(each, Record) and is_url(each.file) for row in rows for each in row):
             self.snapshot_roots = snapshot_roots(files)
             self.mount = self._given_mount if isinstance(self._given_mount, AgentMount) else AgentMount(agent_for())
-            self.named = True
             self.lines = RowLines(rows)
             return
         self._find_files(files)
         has_ranges = any(isinstance(each, Record) for row in rows for each in row)
-        if self.lines and has_ranges and self.mount and takes_ranges(self.mount):
+        if self.lines and has_ranges and self.mount:
             self.lines = RowLines(rows, self.mount.point)
         elif self.lines:
             each = iter(self.lines)
@@ -286,7 +276,6 @@ class SampleFiles:
 
         self.mount = mount = given if isinstance(given, Mount) else found
         self.snapshot_roots = snapshot_roots(tree)
-        self.named = isinstance(mount, AgentMount) or follows_names(mount)
         self.lines = file_lines(tree.listed_files(), mount) or path_lines(tree.paths(), mount)
         if not self.lines:
             self.refuse("the dataset is empty, so no order is announced")
@@ -300,11 +289,8 @@ class SampleFiles:
             self.refuse("the dataset is empty, so no order is announced")
         elif mount is None:
             self.refuse("records are prefetched only from files with torchfs:// URLs or on a mount, so no order is announced")
-        elif not takes_ranges(mount):
-            self.refuse(f"{mount.point} is too old to prefetch records, so no order is announced: mount it with a newer torchfs")
         else:
             self.mount = mount
-            self.named = True
             self.lines = RecordLines(tree, getattr(mount, "agent", None), mount.point)
             self.files_per_sample = max((each._ranges_per_record for each in tree.record_indexes()), default=1)
             if self.lines.is_partial:

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from torchfs._datasets.bound_loaders import snapshot_roots
 from torchfs._datasets.inspection import inspect_dataset
-from torchfs._orders.orders import require_names
 from torchfs._orders.shard_reader import NotAnnounced, ShardReader, mount_of
 from torchfs.mount import Mount, PathLike
 from torchfs.notices import warn
@@ -51,7 +50,8 @@ def announce_shards(source: Any, label: str, mount: PathLike | None = None, *, s
         paths = list(paths)
         found = mount_of(paths if mount is None else [os.fspath(mount)])
         found = mount if isinstance(mount, Mount) else found
-        require_names(found)
+        if obstacle := found._obstacle():
+            raise NotAnnounced(obstacle)
         return ShardReader(found, label, snapshot_roots(inspect_dataset(paths)))
 
     def refuse(reason: str) -> None:

@@ -11,7 +11,6 @@ from torchfs._datasets.arrow_rows import ArrowRows
 from torchfs._datasets.inspection import SourceFinder, inspect_dataset
 from torchfs._datasets.range_source import RangeSource
 from torchfs._datasets.tree import Concatenation, Leaf, Node
-from torchfs._orders.orders import takes_ranges
 from torchfs.mount import find_mount
 
 
@@ -71,6 +70,6 @@ class _SourceMatcher(SourceFinder):
     def mapped(self, dataset: Any) -> RangeSource | None:
         by_directory = {os.path.dirname(each["filename"]): each["filename"] for each in dataset.cache_files}
         for path in by_directory.values():
-            if (mount := find_mount(path)) and takes_ranges(mount):
+            if find_mount(path):
                 return ArrowRows(dataset, os.path.realpath(path))
         return None

@@ -76,7 +76,7 @@ def copy(fs: Any, source: Any, target: Any, *, ignore_missing: bool, **options: 
         if not fs._intrans:
             errors = fs._agent.copy_files([old for old, _ in batch], [new for _, new in batch])
             left = [pair for pair, error in zip(batch, errors) if error is not None]
-        # This makes directories, works with an agent of an earlier release, and raises the errors that remain.
+        # This makes directories, and raises the errors that remain.
         for old, new in left:
             with suppress(FileNotFoundError if ignore_missing else ()):  # type: ignore[arg-type]
                 fs.cp_file(old, new)

@@ -1,3 +1,0 @@
-from torchfs._old_names import forward
-
-forward(globals())
