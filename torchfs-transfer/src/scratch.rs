@@ -6,11 +6,8 @@
 mod file;
 mod hash_run;
 mod list;
-mod merge;
-mod sort;
 mod table;
 
-pub use file::{scratch_error, scratch_file};
+pub use file::{scratch_error, scratch_file, warn_of_memory};
 pub use list::ScratchList;
-pub use sort::{ScratchSorter, SortedItems};
 pub use table::{ScratchTable, TableMark};

@@ -6,7 +6,7 @@
 use crate::exclusions::{Exclusions, is_unfinished};
 use crate::links::SourceLinks;
 use crate::local_tree::{FileId, LocalTree, inode_on_mount, into_itself, open_directory, open_source, path_of_open};
-use crate::scratch::{ScratchSorter, ScratchTable, SortedItems};
+use crate::scratch::{ScratchTable, warn_of_memory};
 use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
 use bytes::Bytes;
@@ -24,6 +24,13 @@ use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
 use torchfs_core::namespace::warn_of_unfinished;
 use torchfs_core::{Client, ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::external_sort::{ExternalSort, RunMerge, SpillSettings};
+
+/// Names that are sorted in memory. Tests have less, so that their small directories need several runs.
+const RUN_NAMES: usize = if cfg!(test) { 100 } else { 100_000 };
+
+/// The names of a local directory, in ascending order.
+pub type SortedNames = RunMerge<'static, Name, ()>;
 
 /// Placeholder for an inode number that is not known yet but that other entries refer to.
 pub type InodeSlot = usize;
@@ -293,7 +300,7 @@ impl Walker {
         while let Some((WalkPosition { path, below, followed }, slot)) = directories.pop() {
             let listed = self.source.tree.open_directory(&path);
             let listed = listed.and_then(|directory| Ok((sorted_names(&directory, &path)?, directory)));
-            let (mut names, directory) = match listed {
+            let (names, directory) = match listed {
                 Ok(listed) => listed,
                 Err(error) => {
                     self.send(WalkEvent::Failed(path, error))?;
@@ -304,10 +311,10 @@ impl Walker {
             let new_target = self.report_new_target(&directory, &path, &below)?;
             let first = directories.len();
             let mut is_listed = true;
-            while let Some(name) = names.pop().transpose() {
+            for name in names {
                 let name = match name {
-                    Ok(name) if new_target.as_ref() == Some(&name) => continue,
-                    Ok(name) => name,
+                    Ok((name, ())) if new_target.as_ref() == Some(&name) => continue,
+                    Ok((name, ())) => name,
                     Err(error) => {
                         self.send(WalkEvent::Failed(path, error))?;
                         is_listed = false;
@@ -446,18 +453,24 @@ impl Walker {
 ///
 /// # Errors
 /// Errors of the operating system.
-pub fn sorted_names(directory: &OwnedFd, path: &Path) -> Result<SortedItems<Name>> {
+pub fn sorted_names(directory: &OwnedFd, path: &Path) -> Result<SortedNames> {
     let what = || format!("list {}", path.display());
     let readable = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let opened = rustix::fs::openat(directory, ".", readable, Mode::empty()).and_then(Dir::new);
-    let mut names = ScratchSorter::new();
+
+    let temporary = std::env::temp_dir();
+    let spill = SpillSettings { directory: &temporary, run_additions: RUN_NAMES };
+    let mut names = ExternalSort::new(Some(spill), |(), ()| ());
     for entry in opened.io(what)? {
         let name = entry.io(what)?.file_name().to_bytes().to_vec();
-        if name != b"." && name != b".." {
-            names.push(Name::new(name)?)?;
+        if name == b"." || name == b".." {
+            continue;
+        }
+        if let Err(error) = names.add(Name::new(name)?, ()) {
+            warn_of_memory(&error.context("sort names in TMPDIR"));
         }
     }
-    names.sorted()
+    names.into_rows()
 }
 
 /// An existing entry of a local directory that a sync updates.

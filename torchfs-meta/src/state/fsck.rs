@@ -8,7 +8,7 @@ use super::record::{
     EntryRecord, InodeBody, InodeRecord, ObjectRecord, StateCounters, StripeRecord, VersionOwner, VersionRecord,
 };
 use super::rule_checker::{RuleChecker, first_number};
-use super::sorted_sums::{SortedSums, SpillSettings, join};
+use super::sorted_sums::{SortedSums, join};
 use super::tx::{Tx, TxResult, decode};
 use super::unhashed::UnhashedCount;
 use super::xattr::{list_bytes, name_in, sum_of_values};
@@ -16,6 +16,7 @@ use super::{allocation, delegation, directory_setting, lock, origin, security, s
 use crate::kv::KvRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use torchfs_protocol::external_sort::SpillSettings;
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{
     FileKind, Name, NodeRecord, OriginObjectId, OriginRecord, RetainedTotals, VERSIONS_MAX, XattrName,

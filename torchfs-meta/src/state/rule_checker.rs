@@ -4,10 +4,11 @@
 
 use super::keys::{self, TreeTable};
 use super::record::{EntryRecord, InodeRecord};
-use super::sorted_sums::{Rows, SortedSums, SpillSettings, SumKey, Summand, are_equal, join};
+use super::sorted_sums::{Rows, SortedSums, SumKey, Summand, are_equal, join};
 use super::tx::{Tx, TxResult, broken, decode};
 use serde::de::DeserializeOwned;
 use torchfs_protocol::InodeId;
+use torchfs_protocol::external_sort::SpillSettings;
 use torchfs_protocol::meta::FileKind;
 
 /// Number of records that one scan reads.

@@ -21,6 +21,12 @@ pub fn scratch_error(error: io::Error) -> Error {
     Error::io(format!("use a temporary file in {} (TMPDIR)", std::env::temp_dir().display()), error)
 }
 
+/// Warns that a temporary file has failed, and that its items stay in memory. A process warns once.
+pub fn warn_of_memory(error: &Error) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| tracing::warn!("{error}; memory now grows with the number of files"));
+}
+
 pub fn encode(item: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
     postcard::to_vec(item).map_err(|error| scratch_error(io::Error::other(error)))
 }
@@ -66,8 +72,7 @@ impl ScratchBytes {
             return;
         }
         if let Err(error) = self.try_write_tail() {
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| tracing::warn!("{error}; memory now grows with the number of files"));
+            warn_of_memory(&error);
             self.has_failed = true;
         }
     }

@@ -4,11 +4,10 @@
 //! predecessor. A search therefore needs no index, and normally one read.
 
 use super::file::{READ_AHEAD_BYTES, ScratchBytes, ScratchCursor};
-use super::merge::RunMerge;
-use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use torchfs_core::Result;
+use torchfs_protocol::external_sort::{RunMerge, SortedRun};
 
 /// A slot has a hash and the offset of a value.
 const SLOT_BYTES: usize = 24;
@@ -39,24 +38,13 @@ impl HashRun {
 
     /// Keeps the greatest offset of each hash. The result is incomplete once `is_cancelled` is set.
     pub fn merge(runs: &[Arc<HashRun>], is_cancelled: &AtomicBool) -> Result<Self> {
-        let mut cursors: Vec<_> = runs.iter().map(|_| ScratchCursor::new(0, 8 * READ_AHEAD_BYTES)).collect();
-        let mut read = |run: usize| -> Result<_> {
-            while let Some((hash, offset)) = runs[run].next_slot(&mut cursors[run])? {
-                if offset != EMPTY {
-                    return Ok(Some((hash, Reverse(offset))));
-                }
-            }
-            Ok(None)
-        };
-        let mut merge = RunMerge::new(runs.len(), &mut read)?;
+        let entries = runs.iter().map(|run| run.read_entries()).collect();
+        let mut merge = RunMerge::new(entries, |offset: &mut u64, later| *offset = later.max(*offset))?;
         let mut merged = HashRun::with_room(runs.iter().map(|run| run.entries).sum());
-        let mut previous = None;
-        while let Some((hash, Reverse(offset))) = merge.pop(&mut read)?
+        while let Some((hash, offset)) = merge.pop()?
             && !is_cancelled.load(Relaxed)
         {
-            if previous.replace(hash) != Some(hash) {
-                merged.append(hash, offset);
-            }
+            merged.append(hash, offset);
         }
         merged.slots.free_memory();
         Ok(merged)
@@ -90,6 +78,12 @@ impl HashRun {
         let (high, low) = hash;
         self.slots.append([high, low, offset].map(u64::to_le_bytes).as_flattened());
         self.entries += 1;
+    }
+
+    fn read_entries(&self) -> SortedRun<'_, KeyHash, u64> {
+        let mut cursor = ScratchCursor::new(0, 8 * READ_AHEAD_BYTES);
+        let slots = std::iter::from_fn(move || self.next_slot(&mut cursor).transpose());
+        Box::new(slots.filter(|slot| !matches!(slot, Ok((_, EMPTY)))))
     }
 
     fn next_slot(&self, cursor: &mut ScratchCursor) -> Result<Option<(KeyHash, u64)>> {

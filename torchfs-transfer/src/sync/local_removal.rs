@@ -2,8 +2,7 @@
 
 use crate::exclusions::Exclusions;
 use crate::local_tree::{LocalTree, make_writable, open_directory};
-use crate::scratch::SortedItems;
-use crate::walk::sorted_names;
+use crate::walk::{SortedNames, sorted_names};
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -11,7 +10,6 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::meta::Name;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result};
 
 /// Removes entries below the target of a sync.
@@ -40,14 +38,14 @@ impl LocalRemoval {
         };
         check_mount(self.tree.locate(path)?.0.as_fd()).context(|| format!("remove {}", path.display()))?;
         let mut top = Some(path.to_owned());
-        let mut entered: Vec<(PathBuf, SortedItems<Name>)> = Vec::new();
+        let mut entered: Vec<(PathBuf, SortedNames)> = Vec::new();
         let mut removed = 0;
         loop {
             let path = match (top.take(), entered.last_mut()) {
                 (Some(top), _) => top,
                 (None, None) => return Ok(removed),
                 (None, Some((directory, names))) => {
-                    let Some(name) = names.pop()? else {
+                    let Some((name, ())) = names.pop()? else {
                         removed += self.remove_directory(directory)?;
                         entered.pop();
                         continue;

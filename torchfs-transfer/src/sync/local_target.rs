@@ -12,9 +12,8 @@ use crate::cluster_page::{PageWithXattrs, listed};
 use crate::local_file::{FileMetadata, LocalFile, NewDirectory, update_file};
 use crate::local_tree::{FileId, LocalTree, make_writable};
 use crate::options::ExistingPermissions;
-use crate::scratch::SortedItems;
 use crate::tasks::blocking;
-use crate::walk::{LocalEntry, describe_entries, sorted_names};
+use crate::walk::{LocalEntry, SortedNames, describe_entries, sorted_names};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -35,7 +34,7 @@ pub enum LocalNames {
     /// It was not read yet.
     Unread,
     /// The names after those of the last page.
-    Rest(Box<SortedItems<Name>>),
+    Rest(SortedNames),
 }
 
 /// Reads the local entries that belong to a page of the cluster.
@@ -64,13 +63,13 @@ impl LocalReader {
         let read = blocking(move || {
             let mut rest = match unread {
                 LocalNames::Nothing => return Ok((Vec::new(), None, LocalNames::Nothing)),
-                LocalNames::Unread => Box::new(sorted_names(&tree.open_directory(&directory)?, &directory)?),
+                LocalNames::Unread => sorted_names(&tree.open_directory(&directory)?, &directory)?,
                 LocalNames::Rest(names) => names,
             };
             let is_on_page = |name: &Name| last.as_ref().is_none_or(|last| name <= last);
             let mut names = Vec::new();
             while names.len() < LOCAL_ENTRIES_MAX && rest.peek().is_some_and(is_on_page) {
-                names.extend(rest.pop()?);
+                names.extend(rest.pop()?.map(|(name, ())| name));
             }
             let early_end = names.last().filter(|_| rest.peek().is_some_and(is_on_page)).cloned();
             Ok::<_, Error>((describe_entries(&tree, &directory, names)?, early_end, LocalNames::Rest(rest)))

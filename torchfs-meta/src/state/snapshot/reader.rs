@@ -9,12 +9,12 @@ use super::source::{BYTES_PER_WORK, ENTRY_WORK, STEP_WORK, SnapshotSourceEntry, 
 use crate::kv::KvRead;
 use crate::state::extent::{self, CHUNK_EXTENTS};
 use crate::state::record::InodeRecord;
-use crate::state::spool::Spool;
 use crate::state::tx::{Tx, TxResult, decode, encode};
 use crate::state::{frozen, inode, scope, xattr};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use torchfs_protocol::meta::FrozenPart;
+use torchfs_protocol::spool::Spool;
 use torchfs_protocol::{InodeId, Result};
 
 /// The walk reads so many blocks before each step. Together they take about as long as a few steps.

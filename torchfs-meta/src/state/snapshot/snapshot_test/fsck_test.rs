@@ -4,8 +4,8 @@ use super::*;
 use crate::kv::WriteBatch;
 use crate::state::fsck::check_all;
 use crate::state::keys::TreeTable;
-use crate::state::sorted_sums::SpillSettings;
 use crate::state::state_test::file;
+use torchfs_protocol::external_sort::SpillSettings;
 
 /// Two snapshots of directories with ten files each. One file has two names, and one is an earlier version.
 fn frozen_twice(directories: u64) -> Leader {

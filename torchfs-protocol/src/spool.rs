@@ -2,15 +2,16 @@
 //!
 //! A block is `length:u64 crc32c:u32 bytes`, big-endian. Only the process that wrote it reads it.
 
+use crate::error::{Error, ErrorKind, IoContext, Result};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use torchfs_protocol::{Error, ErrorKind, IoContext, Result};
 
 const HEADER_BYTES: usize = 12;
 
+/// Blocks that are read in the order in which they were written.
 #[derive(Debug)]
-pub(super) struct Spool {
+pub struct Spool {
     file: File,
     directory: PathBuf,
     /// The offsets of the first block that is not read yet, and of the end.
@@ -19,8 +20,9 @@ pub(super) struct Spool {
 }
 
 impl Spool {
-    pub(super) fn create(directory: &Path) -> Result<Spool> {
-        // The start of a node removes leftovers with this extension.
+    /// Creates an empty one, with its file in `directory`.
+    pub fn create(directory: &Path) -> Result<Spool> {
+        // The start of a metadata node removes leftovers with this extension.
         let path = directory.join(format!("{:016x}.tmp", rand::random::<u64>()));
         let what = || format!("make the temporary file {}", path.display());
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path).io(what)?;
@@ -28,7 +30,8 @@ impl Spool {
         Ok(Spool { file, directory: directory.to_owned(), next: 0, end: 0 })
     }
 
-    pub(super) fn push(&mut self, block: &[u8]) -> Result<()> {
+    /// Appends a block.
+    pub fn push(&mut self, block: &[u8]) -> Result<()> {
         let bytes = [&(block.len() as u64).to_be_bytes()[..], &crc32c::crc32c(block).to_be_bytes(), block].concat();
         let what = || format!("write a temporary file in {}", self.directory.display());
         self.file.write_all_at(&bytes, self.end).io(what)?;
@@ -37,14 +40,23 @@ impl Spool {
     }
 
     /// Removes the oldest block.
-    pub(super) fn pop(&mut self) -> Result<Option<Vec<u8>>> {
-        if self.next == self.end {
+    pub fn pop(&mut self) -> Result<Option<Vec<u8>>> {
+        let mut next = self.next;
+        let block = self.read_block(&mut next)?;
+        self.next = next;
+        Ok(block)
+    }
+
+    /// Reads the block at `offset`, and moves `offset` behind it. The first block is at 0.
+    pub(crate) fn read_block(&self, offset: &mut u64) -> Result<Option<Vec<u8>>> {
+        if *offset == self.end {
             return Ok(None);
         }
         let what = || format!("read a temporary file in {}", self.directory.display());
         let damaged = || Error::new(ErrorKind::Corrupt, format!("{}: it is damaged; check the disk", what()));
-        let (mut header, start) = ([0; HEADER_BYTES], self.next + HEADER_BYTES as u64);
-        self.file.read_exact_at(&mut header, self.next).io(what)?;
+        let mut header = [0; HEADER_BYTES];
+        let start = *offset + HEADER_BYTES as u64;
+        self.file.read_exact_at(&mut header, *offset).io(what)?;
         let [length @ .., a, b, c, d] = header;
         let length = u64::from_be_bytes(length);
         if length > self.end - start {
@@ -55,7 +67,7 @@ impl Spool {
         if crc32c::crc32c(&block) != u32::from_be_bytes([a, b, c, d]) {
             return Err(damaged());
         }
-        self.next = start + length;
+        *offset = start + length;
         Ok(Some(block))
     }
 }
