@@ -30,6 +30,7 @@ mod content_reader;
 mod copy;
 mod daily_compaction;
 mod diff;
+mod directory_reader;
 mod exclusions;
 mod fetch_plan;
 mod get;

@@ -4,7 +4,6 @@
 pub mod cluster_removal;
 pub mod cluster_target;
 pub mod content;
-pub mod directory_reader;
 pub mod local_removal;
 pub mod local_target;
 pub mod options;
@@ -13,6 +12,7 @@ pub mod report;
 
 use crate::cluster_page::PageWithXattrs;
 use crate::cluster_walk::{ClusterWalker, is_within, path_buf};
+use crate::directory_reader::EntryWithXattrs;
 use crate::get::TreeDownload;
 use crate::links::SourceLinks;
 use crate::local_tree::{LocalTree, inode_on_mount};
@@ -23,7 +23,6 @@ use crate::tree_upload::TreeUpload;
 use crate::walk::{LocalEntry, SourceTree, WalkEvent, describe_entries};
 use crate::xattr;
 use cluster_target::{ClusterTarget, SyncPass};
-use directory_reader::EntryWithXattrs;
 use futures::future::BoxFuture;
 use local_target::LocalTarget;
 use options::SyncOptions;

@@ -1,14 +1,14 @@
-//! [`ClusterEntries`]: reads a directory of the cluster one [`ClusterEntry`] at a time, with the locations of content.
+//! [`ClusterEntry`]: an entry of the cluster that a copy compares with an object, with the locations of its content.
 
+use crate::directory_reader::{DirectoryReader, ListingOptions};
 use crate::exclusions::Exclusions;
-use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::meta::{DirEntry, FileKind, Name};
-use torchfs_core::namespace::{DirectoryPages, Namespace};
+use torchfs_core::namespace::Namespace;
 use torchfs_core::{ErrorKind, InodeId, Result};
 
 /// An entry of a directory in the cluster.
@@ -37,49 +37,41 @@ impl ClusterEntry {
     }
 }
 
-/// The entries of one directory that are not excluded, in the order of their names.
+/// The directory of the cluster that corresponds to a prefix of keys.
 #[derive(Debug)]
-pub struct ClusterEntries {
-    /// The directory's path relative to the synchronized directory.
+pub struct PrefixDirectory {
+    /// Its path relative to the synchronized directory.
     pub path: PathBuf,
-    /// `None` if the directory does not exist.
-    pages: Option<(InodeId, DirectoryPages)>,
-    page: VecDeque<ClusterEntry>,
+    /// `None` if it does not exist.
+    reader: Option<(InodeId, DirectoryReader)>,
 }
 
-impl ClusterEntries {
+impl PrefixDirectory {
     pub fn new(namespace: &Namespace, directory: Option<InodeId>, path: PathBuf) -> Self {
-        let pages = directory.map(|ino| (ino, namespace.list(ino).with_extents()));
-        ClusterEntries { path, pages, page: VecDeque::new() }
+        let options = ListingOptions { has_extents: true, ..ListingOptions::default() };
+        let reader = directory.map(|ino| (ino, DirectoryReader::new(namespace, ino, options)));
+        PrefixDirectory { path, reader }
     }
 
-    /// Returns the next entry, unless its name is greater than `last`.
-    ///
-    /// # Errors
-    /// Errors of metadata.
+    /// Returns the next entry that is not excluded, unless its name is greater than `last`.
     pub async fn next_through(&mut self, last: Option<&Name>, exclusions: &Exclusions) -> Result<Option<ClusterEntry>> {
-        while self.page.is_empty() {
-            let Some((parent, pages)) = &mut self.pages else { return Ok(None) };
-            let listing = match pages.next_page().await {
+        while let Some((parent, reader)) = &mut self.reader {
+            let entry = match reader.next_through(last).await {
+                Ok(Some((entry, _))) => entry,
+                Ok(None) => break,
                 // Only an empty directory can be removed.
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Stale) => None,
-                listing => listing?,
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Stale) => {
+                    self.reader = None;
+                    break;
+                }
+                Err(error) => return Err(error),
             };
-            let Some(listing) = listing else {
-                self.pages = None;
-                return Ok(None);
-            };
-            let stripes = Arc::new(ListedStripes::new(listing.stripes));
-            let located = listing.entries.into_iter().map(|entry| ClusterEntry {
-                parent: *parent,
-                path: below(&self.path, &entry.name),
-                entry,
-                stripes: Arc::clone(&stripes),
-            });
-            self.page = located.filter(|there| !exclusions.contains_entry(&there.path, &there.entry.attr)).collect();
+            let path = below(&self.path, &entry.name);
+            if !exclusions.contains_entry(&path, &entry.attr) {
+                return Ok(Some(ClusterEntry { parent: *parent, path, entry, stripes: Arc::clone(reader.stripes()) }));
+            }
         }
-        let is_due = self.page.front().is_some_and(|there| last.is_none_or(|last| there.entry.name <= *last));
-        Ok(if is_due { self.page.pop_front() } else { None })
+        Ok(None)
     }
 }
 

@@ -1,7 +1,7 @@
 //! [`ListingComparison`]: merges a listing of objects with a tree of the cluster, and returns each name with what both
 //! sides have. It holds one page of each open directory, whatever the size of the tree.
 
-use super::cluster_entry::{ClusterEntries, ClusterEntry, below};
+use super::cluster_entry::{ClusterEntry, PrefixDirectory, below};
 use super::key_tree::{KeyStep, KeyTree};
 use super::report::PREVIOUS_PREFIX;
 use crate::exclusions::Exclusions;
@@ -35,7 +35,7 @@ pub enum ComparedName {
 /// A directory that the keys have entered.
 #[derive(Debug)]
 struct OpenDirectory {
-    entries: ClusterEntries,
+    entries: PrefixDirectory,
     /// Entries that were read, and that a later key may name: `a/b` follows `a.txt`.
     passed: Vec<ClusterEntry>,
 }
@@ -96,7 +96,7 @@ impl<'a> ListingComparison<'a> {
         exclusions: &'a Exclusions,
     ) -> Self {
         let top =
-            OpenDirectory { entries: ClusterEntries::new(namespace, directory, PathBuf::new()), passed: Vec::new() };
+            OpenDirectory { entries: PrefixDirectory::new(namespace, directory, PathBuf::new()), passed: Vec::new() };
         let (keys, directories, ready) = (KeyTree::default(), vec![top], VecDeque::new());
         ListingComparison { namespace, exclusions, listing: Some(listing), failure: None, keys, directories, ready }
     }
@@ -155,7 +155,7 @@ impl<'a> ListingComparison<'a> {
             Some(KeyStep::Enter(name)) => {
                 let path = below(&directory.entries.path, &name);
                 let ino = there.as_ref().filter(|there| there.is_directory()).map(|there| there.entry.attr.ino);
-                let entries = ClusterEntries::new(self.namespace, ino, path.clone());
+                let entries = PrefixDirectory::new(self.namespace, ino, path.clone());
                 self.directories.push(OpenDirectory { entries, passed: Vec::new() });
                 ComparedName::Enter { path, name, there }
             }

@@ -4,7 +4,7 @@
 //! The rules: an object has the bytes of one version, and nothing is deleted before both sides are listed completely.
 //! The cluster is only read, except that a lazy file is filled before its object is replaced or deleted.
 
-use super::cluster_entry::{ClusterEntries, ClusterEntry};
+use super::cluster_entry::{ClusterEntry, PrefixDirectory};
 use super::comparison::{ComparedName, ListingComparison, check_options};
 use super::etag::{is_copy_of, time_label};
 use super::export_guard::{ExportGuard, KeptExports, refuse_export_above};
@@ -212,7 +212,7 @@ impl ObjectUpload<'_> {
                 Some(there) if self.is_snapshot(&there) => {}
                 Some(there) if there.is_directory() && !there.is_empty_directory() => {
                     let namespace = self.writer.client.namespace();
-                    directories.push(ClusterEntries::new(namespace, Some(there.entry.attr.ino), there.path));
+                    directories.push(PrefixDirectory::new(namespace, Some(there.entry.attr.ino), there.path));
                 }
                 Some(there) => self.add(there).await?,
                 None => drop(directories.pop()),

@@ -6,11 +6,11 @@
 
 use super::cluster_removal::ClusterRemoval;
 use super::content::{ComparedFile, FilePair, have_same_content};
-use super::directory_reader::{DirectoryReader, EntryWithXattrs};
 use super::options::SyncOptions;
 use super::plan::{EntryChange, ListedEntry, ReplacedEntry, SyncPlanner};
 use super::report::{PlannedAction, SyncReport, frozen_target, in_the_way};
 use crate::cluster_page::listed;
+use crate::directory_reader::{DirectoryReader, EntryWithXattrs, ListingOptions};
 use crate::exclusions::is_unfinished;
 use crate::op_queue::is_of_the_cluster;
 use crate::report::CopyOutcome;
@@ -327,12 +327,12 @@ impl<'a> ClusterTarget<'a> {
     /// Makes the subdirectories of one directory the next ones to compare.
     fn compare_next(&mut self, mut siblings: ScratchList<WaitingDirectory>) -> Result<()> {
         let namespace = self.client.namespace();
+        let options = ListingOptions { has_extents: self.options.is_checksum, has_xattrs: true, reads_ahead: true };
         let first = siblings.take_front(SUBDIRECTORIES_MAX)?;
         let mut later = Some(siblings);
         for WaitingDirectory { slot, path, ino, attributes, is_changed } in first.into_iter().rev() {
-            let target = match ino.map(|ino| namespace.list(ino)) {
-                Some(pages) if self.options.is_checksum => DirectoryReader::new(namespace, pages.with_extents()),
-                Some(pages) => DirectoryReader::new(namespace, pages),
+            let target = match ino {
+                Some(ino) => DirectoryReader::new(namespace, ino, options),
                 None => DirectoryReader::of(None),
             };
             self.directories.push(ComparedDirectory {
