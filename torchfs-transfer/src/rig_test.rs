@@ -41,8 +41,8 @@ pub fn attr(ino: u64, kind: FileKind) -> Attr {
 pub struct TransferRig {
     pub client: Client,
     pub faults: Vec<Arc<FaultyStore>>,
-    meta: Arc<StandaloneMetaStore>,
-    stores: Arc<MemoryStores>,
+    pub meta: Arc<StandaloneMetaStore>,
+    pub stores: Arc<MemoryStores>,
 }
 
 impl TransferRig {

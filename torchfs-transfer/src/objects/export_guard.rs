@@ -4,6 +4,7 @@ use super::comparison::is_excluded;
 use super::file_bytes::has_same_bytes;
 use super::report::MANIFEST_KEY;
 use crate::exclusions::Exclusions;
+use crate::links::leads_nowhere;
 use crate::sync::options::SyncOptions;
 use futures::future::{join_all, try_join_all};
 use futures::stream::{self, BoxStream};
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use std::cmp::Ordering;
 use std::iter::{once, successors};
 use std::sync::Arc;
-use torchfs_core::meta::FileKind;
+use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectTarget, ObjectUrl};
 
@@ -121,12 +122,20 @@ impl ExportGuard {
 
     /// Fails if the copy would change the export at `prefix`, which is empty or ends with a slash.
     async fn check_export(&self, prefix: &str) -> Result<()> {
-        let manifest = self.source.join(format!("{prefix}{MANIFEST_KEY}").as_bytes());
         // A source with a manifest is the copy of an export, and is mirrored whole.
-        if self.client.lstat(manifest.bytes()).await.is_ok() {
+        if self.manifest_in_source(prefix).await?.is_some() {
             return Ok(());
         }
         self.check_left_alone(prefix).await
+    }
+
+    /// The entry of the source in the place of the manifest of the export at `prefix`.
+    pub async fn manifest_in_source(&self, prefix: &str) -> Result<Option<Attr>> {
+        let manifest = self.source.join(format!("{prefix}{MANIFEST_KEY}").as_bytes());
+        match self.client.lstat(manifest.bytes()).await {
+            Err(error) if leads_nowhere(error.kind()) => Ok(None),
+            found => found.map(Some),
+        }
     }
 
     /// Fails if the source has an entry at the `prefix` of an export, or if the copy would delete its objects.

@@ -3,16 +3,20 @@
 use crate::rig_test::{TransferRig, bytes};
 use crate::{Exclusions, ObjectReport, PlannedAction, SkipReason, SyncOptions, TreeOptions};
 use crate::{get_object, get_stream, put_object, put_objects, put_stream, sync_from_objects, sync_to_objects};
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use torchfs_core::meta::{AttrChange, FileKind, SetTime, Timestamp};
-use torchfs_core::{Client, ErrorKind, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy, TestServer};
 use torchfs_objects::{ObjectInfo, ObjectSource, ObjectTarget};
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{MetaQuery, MetaStore, QueryReply};
 
 /// Content by relative path.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -590,6 +594,52 @@ async fn directories_are_checked_for_exports_concurrently() {
     bucket.proxy.set_delay(Duration::from_millis(300));
     counts(bucket.export("/empty", "steps", SyncOptions::default()).await);
     assert!(bucket.proxy.connections() >= 10, "{}", bucket.proxy.connections());
+}
+
+/// Fails each lookup of a file that has the name of a manifest.
+#[derive(Debug)]
+struct ManifestOutage(Arc<dyn MetaStore>);
+
+#[async_trait]
+impl MetaHooks for ManifestOutage {
+    fn inner(&self) -> &dyn MetaStore {
+        &*self.0
+    }
+
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+        let path = match &query {
+            MetaQuery::Resolve { path, .. } => path.as_slice(),
+            MetaQuery::Lookup { name, .. } => name.as_bytes(),
+            _ => &[],
+        };
+        if path.ends_with(crate::MANIFEST_KEY.as_bytes()) {
+            // The client does not retry this kind.
+            return Err(Error::new(ErrorKind::Io, "the disk of metadata has failed"));
+        }
+        self.inner().query(query).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier"]
+async fn a_failure_of_metadata_is_not_taken_for_another_export() {
+    let bucket = BucketRig::new(TestServer::minio().await).await;
+    let rig = &bucket.rig;
+    let target = bucket.target("outer");
+    rig.write_file(&format!("/nest/in/{}", crate::MANIFEST_KEY), b"the copy of a manifest").await;
+    rig.client.create_snapshot("/nest", "v1").await.unwrap();
+    let export =
+        async |client: &Client| crate::export_snapshot(client, "/nest@v1", &target, SyncOptions::default()).await;
+    export(&rig.client).await.unwrap();
+    // As after an interruption, only the label of an object says whose it is.
+    target.delete(crate::MANIFEST_KEY).await.unwrap();
+
+    let meta = HookedMeta::new(Arc::new(ManifestOutage(rig.meta.clone())));
+    let failing = Client::builder().build_with(meta, rig.stores.clone()).await.unwrap();
+    assert_eq!(export(&failing).await.unwrap_err().kind(), ErrorKind::Io);
+    let copy = sync_to_objects(&failing, "/nest", &target, SyncOptions::default()).await;
+    assert_eq!(copy.unwrap_err().kind(), ErrorKind::Io);
+    export(&rig.client).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use crate::objects::report::MANIFEST_KEY;
 use crate::objects::upload::ObjectWriter;
 use crate::sync::options::SyncOptions;
 use std::sync::Arc;
-use torchfs_core::{Client, RemotePath, Result};
+use torchfs_core::{Client, Result};
 use torchfs_objects::ObjectTarget;
 
 /// Fails if the export of the snapshot at `path` would begin inside another one, or would use or delete objects of one below.
@@ -34,8 +34,8 @@ pub async fn refuse_other_exports(
         let Some(label) = bucket.label(&key).await? else { return Err(refusal) };
 
         // An interrupted export of this snapshot has written files that no manifest names.
-        let file = client.lstat(RemotePath::new(path).join(key.as_bytes()).bytes()).await;
-        let is_own_file = inventory.is_in_manifest(&key)? || file.is_ok_and(|file| writer.label(&file) == label);
+        let file = guard.manifest_in_source(prefix).await?;
+        let is_own_file = inventory.is_in_manifest(&key)? || file.is_some_and(|file| writer.label(&file) == label);
         if !is_own_file {
             return Err(refusal);
         }
