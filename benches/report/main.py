@@ -69,9 +69,9 @@ SECTIONS = {
     "writes": Section("small files and checkpoints through mounts, with and without write-back", 420),
     "epochs": Section("epochs that are larger than the cache, and epochs in memory", 600),
     "copies": Section("put, get and sync against cp", 300),
+    "imports": Section("`torchfs sync` from a slow bucket against `rclone copy`", 900),
     "listing": Section("the listing of a million keys from a bucket with slow pages", 3600),
     "gateway": Section("the S3 gateway against MinIO: small and large objects, and a listing", 1800),
-    "python": Section("the Python package without a mount against a mount", 300),
     "links": Section("limited links against plain TCP", 1200),
     "groups": Section("many machines with and without a cache group", 1200),
     "dlio": Section("DLIO's shapes of ResNet-50, CosmoFlow and RetinaNet, against the local disk", 1800),
@@ -79,7 +79,7 @@ SECTIONS = {
     "hits": Section("simulated hit rates of the policies", 90),
 }
 # These run only if they are named, and --write leaves them out.
-FOR_MAINTAINERS = ("scale", "serial", "python", "large_namespace")
+FOR_MAINTAINERS = ("scale", "serial", "imports", "large_namespace")
 # These run the Python package of the baseline too.
 WITH_BASELINE_PACKAGE = (
     "checkpoints",
@@ -106,7 +106,7 @@ def arguments() -> argparse.Namespace:
         "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
         f"`loaders`, `checkpoints`, `lazy_imports`, `text` and `corpora` install peers below {CACHE},\n"
-        "and MinIO with tests/servers/install. `gateway` and `bucket_mounts` install only those servers,\n"
+        "and MinIO with tests/servers/install. `gateway`, `imports` and `bucket_mounts` install only those servers,\n"
         "and `dlio` packages of Debian.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd, a C compiler and 3 GB of memory for /dev/shm.",
         allow_abbrev=False,
@@ -201,7 +201,6 @@ def loader_libraries(python: str) -> Path:
 
 def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     """Installs what a section needs, while there is a network. Returns its command."""
-    tiny = ["--tiny"] if is_tiny else []
     if name == "links":
         return [str(HERE.parent / "links/run.sh"), "--binary", torchfs, *(TINY_LINKS if is_tiny else LINKS)]
     if name == "groups":
@@ -216,10 +215,8 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
         if flags.no_compute:
             command.append("--no-compute")
         return [*command, *(flags.shapes or (["cosmoflow"] if is_tiny else []))]
-    if name == "python":
-        return ["env", f"PYTHON={torch_python()}", str(HERE.parent / "python/run.sh"), *tiny]
     program = [str(HERE / f"{name}.py"), *sys.argv[1:]]
-    if name == "gateway":
+    if name in ("gateway", "imports"):
         return ["env", f"SERVERS={installed_servers()}", sys.executable, *program]
     if name in JOB_SECTIONS:
         python, variables = torch_python(), ["OMP_NUM_THREADS=1"]

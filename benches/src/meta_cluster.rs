@@ -17,8 +17,7 @@ const NODES: u64 = 3;
 /// The nodes of a benchmark. Every failure panics.
 #[derive(Debug)]
 pub struct MetaCluster {
-    /// The nodes that run.
-    pub nodes: BTreeMap<MetaId, MetaNode>,
+    nodes: BTreeMap<MetaId, MetaNode>,
     peers: BTreeMap<MetaId, String>,
     directory: PathBuf,
     settings: MetaSettings,
@@ -52,16 +51,11 @@ impl MetaCluster {
         cluster
     }
 
-    /// Starts a stopped node at its address.
-    pub async fn restart(&mut self, id: MetaId) {
-        self.start_on(id, TcpListener::bind(&self.peers[&id]).await.expect("binds")).await;
-    }
-
     async fn start_on(&mut self, id: MetaId, listener: TcpListener) {
         let config = MetaConfig {
             id,
             peers: self.peers.clone(),
-            data: self.data(id),
+            data: self.directory.join(format!("meta-{id}")),
             profile: Profile::DEFAULT,
             accept_damage: false,
             authority: None,
@@ -69,12 +63,6 @@ impl MetaCluster {
             encryption: Encryption::default(),
         };
         self.nodes.insert(id, MetaNode::start_with(config, self.settings, listener).await.expect("starts"));
-    }
-
-    /// The data directory of a node.
-    #[must_use]
-    pub fn data(&self, id: MetaId) -> PathBuf {
-        self.directory.join(format!("meta-{id}"))
     }
 
     /// Connects a new client.

@@ -15,8 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// Answers up to this size are sent with one write.
 const BUFFERED_BYTES_MAX: u64 = 256 << 10;
 
-/// A proxy in front of one server. `GET /_proxy/requests` returns the recorded requests, and `GET /_proxy/clear` also
-/// forgets them.
+/// A proxy in front of one server.
 #[derive(Debug)]
 pub struct TestProxy {
     address: SocketAddr,
@@ -58,7 +57,6 @@ struct ProxyState {
     /// Pattern, remaining count and fault.
     faults: Vec<(String, usize, ProxyFault)>,
     requests: Vec<String>,
-    hedges: Vec<String>,
     connections: usize,
 }
 
@@ -100,7 +98,7 @@ impl TestProxy {
 
     /// Forgets the requests.
     pub fn clear_requests(&self) {
-        self.state.lock().clear_requests();
+        self.state.lock().requests.clear();
     }
 
     /// The number of connections that clients have made.
@@ -111,11 +109,6 @@ impl TestProxy {
 }
 
 impl ProxyState {
-    fn clear_requests(&mut self) {
-        self.requests.clear();
-        self.hedges.clear();
-    }
-
     fn record(&mut self, head: &HttpHead) -> (Duration, Option<ProxyFault>) {
         let request = format!("{} {}", head.word(0), head.word(1));
         let rule = self.faults.iter_mut().find(|(pattern, count, _)| *count > 0 && request.contains(pattern.as_str()));
@@ -123,18 +116,10 @@ impl ProxyState {
             *count -= 1;
             *fault
         });
-        let log = if head.get(HEDGE_HEADER).is_some() { &mut self.hedges } else { &mut self.requests };
-        log.push(request);
-        (self.delay, fault)
-    }
-
-    fn report(&mut self, command: &str) -> MockResponse {
-        let lines: String =
-            self.requests.iter().chain(&self.hedges).flat_map(|request| [request.as_str(), "\n"]).collect();
-        if command == "clear" {
-            self.clear_requests();
+        if head.get(HEDGE_HEADER).is_none() {
+            self.requests.push(request);
         }
-        MockResponse::new(200, lines)
+        (self.delay, fault)
     }
 }
 
@@ -147,11 +132,6 @@ async fn serve(mut client: HttpStream, upstream: SocketAddr, state: Arc<Mutex<Pr
             client.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await?;
         }
         let body = head.read_body(&mut client).await?;
-        if let Some(command) = head.word(1).strip_prefix("/_proxy/") {
-            let report = state.lock().report(command);
-            report.write(&mut client, head.word(0)).await?;
-            continue;
-        }
         let (delay, fault) = state.lock().record(&head);
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
