@@ -5,9 +5,12 @@ use crate::erasure::conformance::bytes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, MapVersion, NodeId, NodeUuid, ShardId, StripeId};
 use crate::layout::{Profile, Stripe, StripeShape};
+use crate::meta::maintenance::{MaintenanceAnswer, MaintenanceQuery};
+use crate::meta::moves::StripeFate;
 use crate::meta::{
-    Allocate, Allocation, ClusterMap, Command, Heartbeat, HeartbeatReply, MetaOp, MetaQuery, MetaRequest, MetaResponse,
-    MetaSession, MetaStore, NodeRecord, NodeState, OpReply, QueryReply, StripeCondition, Watch, WatchAnswer,
+    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply,
+    MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply, QueryReply,
+    StripeCondition, Watch, WatchAnswer,
 };
 use crate::placement::FailureDomain;
 use crate::shard::fault::{Fault, FaultyStore, Requests};
@@ -41,6 +44,12 @@ pub(super) struct FakeMeta {
     pub(super) lookups: AtomicU64,
 }
 
+impl FakeMeta {
+    fn condition(&self, stripe: StripeId) -> StripeCondition {
+        if self.deleted.lock().contains(&stripe) { StripeCondition::Deleted } else { StripeCondition::Degraded }
+    }
+}
+
 #[async_trait]
 impl MetaStore for FakeMeta {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
@@ -49,24 +58,22 @@ impl MetaStore for FakeMeta {
                 self.reported.lock().extend(shards);
                 Ok(OpReply::Done.into())
             }
+            MetaRequest::Single(op) if matches!(op.extended(), Some(ExtendedOp::RecordFileHashes(..))) => {
+                Ok(OpReply::Done.into())
+            }
             op => Err(Error::new(ErrorKind::Unsupported, format!("{op:?}"))),
         }
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        let deleted = self.deleted.lock();
-        let condition = |stripe| match deleted.contains(stripe) {
-            true => StripeCondition::Deleted,
-            false => StripeCondition::Degraded,
-        };
         match query {
             MetaQuery::StripeConditions(stripes) => {
-                Ok(QueryReply::StripeConditions(stripes.iter().map(condition).collect()))
+                Ok(QueryReply::StripeConditions(stripes.iter().map(|id| self.condition(*id)).collect()))
             }
             MetaQuery::StripeRecords(stripes) => {
                 self.lookups.fetch_add(1, Ordering::Relaxed);
                 let records = self.records.lock();
-                let record = |id| records.get(id).filter(|_| !deleted.contains(id)).cloned();
+                let record = |id| records.get(id).filter(|_| !self.deleted.lock().contains(id)).cloned();
                 Ok(QueryReply::StripeRecords(stripes.iter().map(record).collect()))
             }
             MetaQuery::Map => {
@@ -83,6 +90,15 @@ impl MetaStore for FakeMeta {
             }
             query => Err(Error::new(ErrorKind::Unsupported, format!("{query:?}"))),
         }
+    }
+
+    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
+        let ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(stripes)) = query else {
+            return Err(Error::new(ErrorKind::Unsupported, format!("{query:?}")));
+        };
+        let fate = |id| StripeFate { condition: self.condition(id), forwards: Vec::new(), targets: Vec::new() };
+        let fates = stripes.into_iter().map(|(id, _)| fate(id)).collect();
+        Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::StripeFates(fates)))
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

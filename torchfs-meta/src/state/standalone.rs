@@ -2,6 +2,9 @@
 //!
 //! It serves tests and embedding. There is one process and one copy of the data. The owner sets the clock.
 
+use super::keys;
+use super::record::StripeRecord;
+use super::tx::{Tx, decode};
 use super::{
     BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_from, are_entries_counted, are_stripes_counted,
     changes, creates_scope, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query,
@@ -14,7 +17,9 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::maintenance::ChangeAuthor;
+use torchfs_protocol::meta::maintenance::{
+    ChangeAuthor, ClusterOverview, MaintenanceAnswer, MaintenanceQuery, wasted_bytes,
+};
 use torchfs_protocol::meta::{
     AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
     ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp,
@@ -202,6 +207,25 @@ impl StandaloneMetaStore {
         Ok(delegations(self.view())?.into_iter().map(holder).collect())
     }
 
+    fn compactable_bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for (key, value) in Tx::new(self.view()).scan(&[keys::STRIPES], &[keys::STRIPES + 1], usize::MAX)? {
+            let record: StripeRecord = decode(&key, &value)?;
+            if record.garbage_since.is_none() {
+                bytes += wasted_bytes(&record.stripe.shape, record.live_bytes);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// It assumes that all nodes have the same free space.
+    fn writable_bytes(&self, inner: &StandaloneState, profile: Profile) -> Result<Option<u64>> {
+        let running_nodes = nodes(self.view())?.iter().filter(|node| node.state == NodeState::Up).count();
+        let stat = fs_stat(self.view(), &inner.loads)?;
+        let bytes_per_shard = stat.capacity_bytes.saturating_sub(stat.used_bytes) / profile.shards() as u64;
+        Ok((running_nodes >= profile.shards()).then_some(bytes_per_shard * u64::from(profile.data)))
+    }
+
     /// Read access to the state.
     fn view(&self) -> &dyn KvRead {
         &*self.kv
@@ -285,9 +309,22 @@ impl MetaStore for StandaloneMetaStore {
 
     async fn query_extended(&self, question: ExtendedQuery) -> Result<ExtendedAnswer> {
         let answer = || {
-            let _no_change = self.inner.lock();
+            let inner = self.inner.lock();
             match question {
                 ExtendedQuery::Holders => self.holders().map(ExtendedAnswer::Holders),
+                ExtendedQuery::Changes { client, seen } => {
+                    let last = self.feed.last_change();
+                    Ok(ExtendedAnswer::Changes { answer: self.feed.since(seen).for_client(client), last })
+                }
+                ExtendedQuery::Maintenance(MaintenanceQuery::Overview) => {
+                    let overview =
+                        ClusterOverview { compactable_bytes: self.compactable_bytes()?, ..ClusterOverview::default() };
+                    Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Overview(Box::new(overview))))
+                }
+                ExtendedQuery::Maintenance(MaintenanceQuery::WritableBytes(profile)) => {
+                    let bytes = self.writable_bytes(&inner, profile.checked()?)?;
+                    Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::WritableBytes(bytes)))
+                }
                 _ => query_extended(self.view(), None, &question),
             }
         };

@@ -25,12 +25,6 @@ pub trait MetaHooks: Debug + Send + Sync + 'static {
         self.inner().query(query).await
     }
 
-    /// Whether clients learn the format level. Otherwise they act as on a cluster below level 11.
-    #[doc(hidden)]
-    fn tells_format_level(&self) -> bool {
-        true
-    }
-
     /// [`MetaStore::watch`].
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
         self.inner().watch(watch).await
@@ -60,11 +54,10 @@ impl MetaStore for HookedMeta {
     }
 
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        match query {
-            ExtendedQuery::FormatLevel | ExtendedQuery::Xattrs { .. } if self.0.tells_format_level() => {
-                self.0.inner().query_extended(query).await
-            }
-            _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
+        // The hook sees the queries that a `MetaQuery` can carry.
+        match query.to_base() {
+            Ok(base) => ExtendedAnswer::of_base(&query, self.query(base).await?),
+            Err(_) => self.0.inner().query_extended(query).await,
         }
     }
 

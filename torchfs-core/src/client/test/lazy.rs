@@ -101,9 +101,8 @@ async fn concurrent_readers_fetch_an_object_once_and_it_is_stored_under_its_vers
 
 #[tokio::test]
 async fn a_fill_gets_the_present_code_of_its_directory() {
-    // The hooks of the rig pass on only the queries of earlier releases.
-    let (cluster, meta) = (ClientRig::new().await, Arc::new(super::StandaloneMetaStore::with_nodes(6)));
-    let client = Client::builder().build_with(meta, cluster.stores.clone()).await.expect("a client");
+    let cluster = ClientRig::new().await;
+    let client = cluster.client().await;
     let (rig, code) = (LazyRig::with_client(client, cluster, &contents(2, 5000)).await, "3+3".parse().expect("a code"));
     rig.client.set_profile("/", code).await.expect("sets");
     assert!(join_all(["/0", "/1"].map(|path| rig.client.read_file(path))).await.iter().all(Result::is_ok));

@@ -12,18 +12,20 @@ mod names;
 mod origins;
 mod paths;
 mod publish;
+mod queries;
 mod quotas;
 mod security;
 mod versions;
 
+use super::maintenance::MaintenanceOp;
 use super::moves::StripeSafety;
 use super::publish::PublishOp;
 use super::{
-    AddedOp, AddedQuery, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp,
-    ExtendedQuery, FileKind, FileLocks, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, MetaStore, Name, NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord,
-    QueryReply, Quota, RecallWaits, RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch,
-    WatchAnswer, XattrName,
+    AddedOp, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery,
+    FileKind, FileLocks, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse,
+    MetaStore, Name, NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply,
+    Quota, RecallWaits, RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch, WatchAnswer,
+    XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version};
@@ -158,13 +160,12 @@ impl MetaStore for MemoryMeta {
     }
 
     async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        match &query {
-            ExtendedQuery::TreeTotals(all) => self.model().exact_totals(all).map(ExtendedAnswer::TreeTotals),
-            ExtendedQuery::QuotaRoom(ino) => self.model().quota_room(*ino).map(ExtendedAnswer::QuotaRoom),
-            ExtendedQuery::Quotas { after } => self.model().list_quotas(*after).map(ExtendedAnswer::Quotas),
-            ExtendedQuery::FormatLevel => Ok(ExtendedAnswer::FormatLevel(super::FORMAT_LEVEL)),
-            _ => ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?),
+        if let ExtendedQuery::Changes { client, seen } = query {
+            let last = self.feed.last_change();
+            return Ok(ExtendedAnswer::Changes { answer: self.feed.since(seen).for_client(client), last });
         }
+        let client = if let ExtendedQuery::Names { holder, .. } = query { Some(holder) } else { None };
+        self.recalls.repeat(|| self.model().answer(&query), || self.recall_others(client)).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
@@ -386,6 +387,8 @@ impl NamespaceModel {
                     | ExtendedOp::CreateToken(..)
                     | ExtendedOp::RecoverScope(..),
                 ) => fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name"),
+                // Without the note, each user of a stripe gets a copy of its own.
+                Some(ExtendedOp::Maintenance(MaintenanceOp::NoteCopy { .. })) => Ok(OpReply::Done),
                 Some(ExtendedOp::Maintenance(_)) => fail(ErrorKind::Unsupported, "metadata in memory repairs nothing"),
                 // Only tokens with a scope have allocations.
                 Some(ExtendedOp::Allocation(_) | ExtendedOp::RecordFileHashes(..)) => Ok(OpReply::Done),
@@ -553,8 +556,8 @@ impl NamespaceModel {
 
     /// Answers a query of `client`, which is known if it may hold a delegation.
     fn query(&self, client: Option<ClientId>, query: &MetaQuery) -> Result<QueryReply> {
-        if let Some(query) = AddedQuery::of(query) {
-            return self.query_added(&query);
+        if let Some(query) = ExtendedQuery::of_base(query) {
+            return self.answer(&query)?.into_base();
         }
         match query {
             MetaQuery::Lookup { parent, name } => {
@@ -626,17 +629,6 @@ impl NamespaceModel {
                 Ok(QueryReply::Retention(retention, own))
             }
             MetaQuery::RetainedTotals => Ok(QueryReply::RetainedTotals(self.retained_totals())),
-        }
-    }
-
-    fn query_added(&self, query: &AddedQuery) -> Result<QueryReply> {
-        match query {
-            AddedQuery::Origin(id) => AddedQuery::reply(self.origin(*id)?),
-            AddedQuery::OriginObjects(ids) => AddedQuery::reply(&self.origin_objects(ids)),
-            AddedQuery::OriginTotals => AddedQuery::reply(&self.origin_totals()),
-            AddedQuery::WriteBack(ino) => AddedQuery::reply(&self.write_back(*ino)),
-            AddedQuery::Holders => AddedQuery::reply(&self.holders()),
-            AddedQuery::IsDelegated(id) => AddedQuery::reply(&self.delegations.values().any(|held| held.id == *id)),
         }
     }
 

@@ -82,10 +82,11 @@ impl NamespaceModel {
         self.origins.get(&id).map_or_else(|| fail(ErrorKind::NotFound, format!("there is no origin {id}")), Ok)
     }
 
-    pub(super) fn origin_objects(&self, ids: &[OriginObjectId]) -> Vec<(&OriginObjectId, &OriginObject)> {
+    pub(super) fn origin_objects(&self, ids: &[OriginObjectId]) -> Vec<(OriginObjectId, OriginObject)> {
         let extents = || self.inodes.values().flat_map(|inode| inode.extents.extents());
         let objects = ids.iter().filter_map(|id| self.objects.get_key_value(id));
-        objects.filter(|(id, _)| extents().any(|extent| extent.stripe == id.stripe())).collect()
+        let used = objects.filter(|(id, _)| extents().any(|extent| extent.stripe == id.stripe()));
+        used.map(|(id, object)| (*id, object.clone())).collect()
     }
 
     pub(super) fn origin_totals(&self) -> OriginTotals {

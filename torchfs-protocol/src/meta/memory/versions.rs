@@ -61,6 +61,13 @@ impl NamespaceModel {
         self.versions.values().flatten().find(|version| version.ino == ino)
     }
 
+    /// The file that has an inode as an earlier content.
+    pub(super) fn successor(&self, ino: InodeId) -> Option<InodeId> {
+        let mut all = self.versions.iter();
+        let ((owner, name), _) = all.find(|(_, versions)| versions.iter().any(|version| version.ino == ino))?;
+        name.is_none().then_some(*owner)
+    }
+
     /// Removes an inode from the versions.
     pub(super) fn unlist_version(&mut self, ino: InodeId) -> Option<ModelVersion> {
         let version = self.version(ino).cloned();
