@@ -7,8 +7,8 @@ use std::time::Duration;
 use torchfs_core::admin::{HealthFindings, HealthReport};
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
 use torchfs_core::meta::{
-    self, Attr, FsStat, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus, RetainedTotals, StoreStatus,
-    Timestamp,
+    self, Attr, FsStat, Health, MachineHealth, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus,
+    RetainedTotals, StorageHealth, StorageMachine, StoreStatus, Timestamp,
 };
 use torchfs_core::{ClusterId, InodeId, MapVersion, MetaId, NodeId, NodeUuid, StripeId, Version};
 
@@ -233,18 +233,31 @@ fn status_json_has_its_shape() {
         map: MapVersion(5),
         deleted_bytes: 70,
     };
-    let mut findings = HealthFindings::new(status, Profile::DEFAULT);
-    findings.retained = Some(RetainedTotals { versions: 2, bytes: 30 });
+    let health = Health { status, profile: Profile::DEFAULT, storage: StorageHealth::whole(2), metas: Vec::new() };
+    let machines = MachineHealth {
+        machines: vec![StorageMachine { name: "h1".into(), nodes: vec![NodeId(1), NodeId(2)] }],
+        metadata_failures_tolerated: 0,
+        new_file_failures_tolerated: 0,
+        safer_profile: None,
+        stripes: None,
+    };
+    let mut findings = HealthFindings::new(health, machines);
+    findings.retained = RetainedTotals { versions: 2, bytes: 30 };
     let assessment = HealthReport::from(findings.clone());
     let upkeep = json!({
         "backup": null, "busy_clients": [], "certificates_valid_until": null, "crowded_stripes": null, "holds": [],
-        "rack_failures_tolerated": null, "repair_rate": null, "tolerance": null
+        "rack_failures_tolerated": null, "repair_rate": null, "tolerance": null,
+        "machines": [{ "name": "h1", "ids": [1, 2] }],
+        "repair": {
+            "waiting_shards": 0, "waiting_bytes": 0, "homeless_shards": 0, "unreadable_stripes": 0,
+            "bytes_per_second": 0, "seconds_left": null
+        }
     });
     let mut expected = json!({
-        "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": null,
-        "metadata_failures_tolerated": null, "unavailable_stripes": null, "lost_stripes": null,
+        "verdict": "at_risk", "reasons": assessment.reasons, "warnings": [], "storage_failures_tolerated": 2,
+        "metadata_failures_tolerated": 0, "unavailable_stripes": 0, "lost_stripes": 0,
         "unhashed_stripes": null,
-        "damaged_stripes": null, "machine_failures_tolerated": null, "machines": null,
+        "damaged_stripes": 0, "machine_failures_tolerated": 0,
         "leader": { "id": 2, "addr": "m2:1" },
         "metas": [{
             "id": 2, "addr": "m2:1", "state": "leader", "version": null, "disk_capacity_bytes": null, "disk_available_bytes": null,
@@ -257,7 +270,7 @@ fn status_json_has_its_shape() {
               "used_bytes": null, "shards": null, "shards_left": null, "seconds_until_repair": null }
         ],
         "files": 3, "bytes": 100, "stored_bytes": 150, "stripes": 1, "degraded_stripes": 1, "bad_shards": 0,
-          "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30, "repair": null,
+          "map_version": 5, "deleted_bytes": 70, "retained_versions": 2, "retained_bytes": 30,
           "clients": null, "client_count": null, "unfinished_writes": null, "origin_files": null, "origin_bytes": null,
           "holders": null, "cache_groups": []
     });
@@ -272,7 +285,7 @@ fn status_json_has_its_shape() {
         leaving_nodes: vec![(NodeId(1), 4)],
         ..RepairStatus::default()
     };
-    findings.repair = Some(repair);
+    findings.repair = repair;
     let found = to_value(status_json(&findings.into(), None)).expect("json");
     let expected = json!({
         "waiting_shards": 4, "waiting_bytes": 900, "homeless_shards": 0, "unreadable_stripes": 0,

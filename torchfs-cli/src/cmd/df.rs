@@ -11,7 +11,7 @@ use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::meta::{FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotUsage};
-use torchfs_core::{Client, ErrorKind, InodeId, admin};
+use torchfs_core::{Client, InodeId, admin};
 
 /// How long the size of deleted data is awaited.
 const DELETED_PATIENCE: Duration = Duration::from_secs(3);
@@ -55,7 +55,7 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         if let Ok(Ok(status)) = status {
             let users = if snapshots.snapshots > 0 { "files and snapshots" } else { "files" };
             writeln!(out, "{users} use {}, with parity", size_text(status.stored_bytes))?;
-            write_deleted(&mut out, status.deleted_bytes, retained.unwrap_or_default(), overview.as_ref())?;
+            write_deleted(&mut out, status.deleted_bytes, retained?, overview.as_ref())?;
             let other_bytes = space.used_bytes.saturating_sub(status.stored_bytes + status.deleted_bytes);
             if other_bytes > space.used_bytes / 100 {
                 let other = size_text(other_bytes);
@@ -77,11 +77,7 @@ async fn directory_of(client: &Client, path: &RemotePath) -> CommandResult<Inode
 
 /// The quotas whose snapshots have data or a limit, the largest first.
 async fn quotas_with_snapshots(client: &Client) -> CommandResult<Vec<QuotaUsage>> {
-    let mut quotas = match client.quotas().await {
-        // Such a cluster has none.
-        Err(error) if error.kind() == ErrorKind::Unsupported => Vec::new(),
-        quotas => quotas?,
-    };
+    let mut quotas = client.quotas().await?;
     quotas.retain(|quota| quota.snapshots.unwrap_or_default() != SnapshotUsage::default());
     quotas.sort_by_key(|quota| Reverse(quota.snapshots.map(|snapshots| snapshots.bytes)));
     Ok(quotas)

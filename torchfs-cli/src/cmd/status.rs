@@ -72,24 +72,18 @@ async fn show(global: &GlobalArgs, args: &StatusArgs, out: &mut impl Write) -> C
             return Err(failure);
         }
     };
-    let lists_files = args.files && report.findings.health.is_some();
     if args.json {
         let affected: Option<Vec<_>> =
-            if lists_files { Some(admin::affected_files(&client).try_collect().await?) } else { None };
+            if args.files { Some(admin::affected_files(&client).try_collect().await?) } else { None };
         let status = json::status(&report, affected.as_deref());
         if args.watch.is_some() { json::write_line(out, &status)? } else { json::write(out, &status)? }
     } else {
         write_text(out, &report)?;
-        if lists_files {
+        if args.files {
             write_affected_files(out, &client).await?;
         }
     }
     out.flush()?;
-    if args.files && !lists_files {
-        let failure =
-            CommandError::new(Exit::Failed, "the metadata nodes run an earlier release, which cannot list files");
-        return Err(failure.hint("install this release on the metadata nodes"));
-    }
     verdict_result(report.verdict)
 }
 
@@ -158,7 +152,7 @@ fn write_text(out: &mut impl Write, report: &HealthReport) -> io::Result<()> {
         writeln!(out)?;
     }
     upkeep(findings).iter().try_for_each(|(name, text)| writeln!(out, "{name}: {text}"))?;
-    write_totals(out, status, findings.retained.unwrap_or_default(), findings.overview.as_ref())?;
+    write_totals(out, status, findings.retained, &findings.overview)?;
     let origins = findings.origins.unwrap_or_default();
     let at_origins = output::origin_text(origins.files, origins.bytes.try_into().unwrap_or(u64::MAX));
     at_origins.iter().try_for_each(|line| writeln!(out, "{line}"))
@@ -207,7 +201,7 @@ pub fn load_rows(findings: &HealthFindings) -> Vec<Vec<String>> {
 pub fn upkeep(findings: &HealthFindings) -> Vec<(&'static str, String)> {
     let age = findings.backup_age().map_or("none".to_owned(), |age| format!("{} ago", duration_text(age)));
     let expiry = findings.first_expiry().map(|(time, _)| ("certificates valid until", short_time_text(time)));
-    let backup = findings.overview.as_ref().map(|_| ("latest backup", age));
+    let backup = Some(("latest backup", age));
     let tolerance = findings.tolerance_summary().map(|text| ("tolerance", text));
     [tolerance, backup, expiry].into_iter().flatten().collect()
 }
@@ -227,7 +221,7 @@ pub fn store_state(state: NodeState) -> &'static str {
     }
 }
 
-/// The release of a node. Nodes that are down and those of earlier releases do not tell.
+/// The release of a node. Nodes that are down do not report it.
 fn version_text(version: Option<&str>) -> String {
     version.map_or("?".to_owned(), |version| printable(version.as_bytes()))
 }
@@ -241,7 +235,7 @@ pub fn meta_row(findings: &HealthFindings, meta: &MetaStatus) -> Vec<String> {
 }
 
 pub fn store_row(findings: &HealthFindings, node: &StorageNode) -> Vec<String> {
-    let machine = findings.machines().into_iter().flatten().find(|machine| machine.nodes.contains(&node.record.id));
+    let machine = findings.machines().iter().find(|machine| machine.nodes.contains(&node.record.id));
     let load = |text: fn(meta::NodeLoad) -> String| node.load.map_or("?".to_owned(), text);
     vec![
         node.record.id.to_string(),
@@ -330,11 +324,11 @@ fn write_totals(
     out: &mut impl Write,
     status: &meta::Status,
     retained: RetainedTotals,
-    overview: Option<&ClusterOverview>,
+    overview: &ClusterOverview,
 ) -> io::Result<()> {
     let (bytes, stored) = (size_text(status.bytes), size_text(status.stored_bytes));
     writeln!(out, "files {}, {bytes}, stored as {stored}{}", count_text(status.files), factor_text(status))?;
-    write_deleted(out, status.deleted_bytes, retained, overview)?;
+    write_deleted(out, status.deleted_bytes, retained, Some(overview))?;
     let (stripes, degraded, bad) = (status.stripes, status.degraded_stripes, status.bad_shards);
     if degraded == 0 && bad == 0 {
         return writeln!(out, "stripes {}, all intact", count_text(stripes));

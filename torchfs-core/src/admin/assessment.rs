@@ -76,7 +76,7 @@ impl From<HealthFindings> for HealthReport {
         warnings.extend(findings.holders.iter().flatten().filter_map(holder_warning));
         warnings.extend(disk_warning(&findings));
         warnings.extend(findings.restored.map(restore_warning));
-        warnings.extend(findings.security.iter().filter_map(plain_access_warning));
+        warnings.extend(plain_access_warning(&findings.security));
         warnings.extend(findings.peers.warning());
         warnings.extend(findings.unhashed_stripes.and_then(unhashed_warning));
         let verdict = verdict_of(&findings);
@@ -97,26 +97,24 @@ impl From<HealthFindings> for HealthReport {
             }
             (Verdict::Unavailable | Verdict::DataLoss, _) => format!("UNREADABLE: {}", unreadable(&findings)),
         };
-        let (no_spare, mut repair) = (no_spare_line(&findings), findings.repair.clone());
-        if let Some(repair) = repair.as_mut().filter(|_| no_spare.is_some()) {
+        let no_spare = no_spare_line(&findings);
+        let mut repair = findings.repair.clone();
+        if no_spare.is_some() {
             repair.silent_nodes.retain(|(_, seconds)| *seconds == 0);
         }
-        let repairs = repair.iter().flat_map(|repair| {
-            let (of_machines, other_stores) = machines::repair_lines(&findings, repair);
-            repair_status::lines(repair, &other_stores).into_iter().chain(of_machines)
-        });
+        let (of_machines, other_stores) = machines::repair_lines(&findings, &repair);
+        let repairs = repair_status::lines(&repair, &other_stores).into_iter().chain(of_machines);
         let repairs = repairs.chain(no_spare).chain(machines::maintenance_lines(&findings)).collect();
         HealthReport { verdict, headline, reasons, warnings, repairs, findings }
     }
 }
 
 fn verdict_of(findings: &HealthFindings) -> Verdict {
-    let is_doubtful = findings.health.is_none() && !findings.is_surely_readable();
     let facts = VerdictFacts {
         status: &findings.status,
         profile: findings.profile,
-        metas: findings.health.as_ref().map(|health| health.metas.as_slice()).unwrap_or_default(),
-        has_unavailable_stripes: findings.unavailable_stripes() > 0 || is_doubtful,
+        metas: &findings.health.metas,
+        has_unavailable_stripes: findings.unavailable_stripes() > 0,
         has_lost_stripes: findings.lost_stripes() > 0,
     };
     match facts.severity_with(findings.crowded_stripes().unwrap_or(0)) {
@@ -136,9 +134,6 @@ fn unhashed_warning(stripes: u64) -> Option<String> {
 /// Which files are unreadable.
 fn unreadable(findings: &HealthFindings) -> String {
     match (findings.lost_stripes(), findings.unavailable_stripes()) {
-        (0, 0) => {
-            "perhaps some files; the metadata nodes run an earlier release, which does not report them".to_owned()
-        }
         (0, unavailable) => {
             let (some, all) = (count_text(unavailable), counted(findings.status.stripes, "stripe", "stripes"));
             format!("{some} of {all} cannot be read until more storage nodes are up")
@@ -148,16 +143,13 @@ fn unreadable(findings: &HealthFindings) -> String {
 }
 
 fn tolerance(findings: &HealthFindings, more: &str) -> String {
-    let Some(health) = &findings.health else {
-        return "the metadata nodes run an earlier release, which does not report how many failures are tolerated"
-            .to_owned();
-    };
+    let health = &findings.health;
     let failures = |count: u32, kind: &str| {
         let plural = if count == 1 { "" } else { "s" };
         format!("{count} {more}{kind} node failure{plural}")
     };
     let (storage, meta) = (health.storage.failures_tolerated, health.meta_failures_tolerated());
-    if findings.status.degraded_stripes > 0 && findings.overview.as_ref().is_some_and(|overview| overview.is_counting) {
+    if findings.status.degraded_stripes > 0 && findings.overview.is_counting {
         return "the leader is still counting the affected stripes".to_owned();
     }
     if (storage, meta) == (0, 0) && !machines::down(findings).is_empty() {
@@ -241,7 +233,7 @@ fn other_reasons(findings: &HealthFindings) -> Vec<String> {
         let (have, their) = if status.degraded_stripes == 1 { ("has", "its") } else { ("have", "their") };
         reasons.push(format!("{degraded} of {all} {have} less redundancy than {their} erasure code requires"));
     }
-    let metas = findings.health.iter().flat_map(|health| &health.metas);
+    let metas = findings.health.metas.iter();
     let damaged = metas.filter_map(|meta| Some((meta.id, meta.damage.as_ref()?)));
     reasons.extend(damaged.map(|(id, damage)| format!("metadata node {id}: {damage}")));
     if status.stores.is_empty() {
@@ -292,7 +284,7 @@ fn node_reason(kind: &str, mut nodes: Vec<String>, state: &str) -> Option<String
 fn disk_warning(findings: &HealthFindings) -> Option<String> {
     let is_full =
         |meta: &&MetaHealth| findings.disk_used_percent(meta.id).is_some_and(|percent| percent >= DISK_FULL_PERCENT);
-    let mut full: Vec<&MetaHealth> = findings.health.as_ref()?.metas.iter().filter(is_full).collect();
+    let mut full: Vec<&MetaHealth> = findings.health.metas.iter().filter(is_full).collect();
     full.sort_by_key(|meta| meta.id);
     let fullest = full.iter().min_by_key(|meta| meta.disk_available_bytes)?;
     let (percent, left) = (findings.disk_used_percent(fullest.id)?, size_text(fullest.disk_available_bytes));
@@ -306,7 +298,7 @@ fn disk_warning(findings: &HealthFindings) -> Option<String> {
 
 /// Replaces the promise of a repair before it begins. From then on, metadata counts the shards that have no place.
 fn no_spare_line(findings: &HealthFindings) -> Option<String> {
-    let is_due = findings.repair.as_ref()?.silent_nodes.iter().any(|(_, seconds)| *seconds > 0);
+    let is_due = findings.repair.silent_nodes.iter().any(|(_, seconds)| *seconds > 0);
     let (profile, up) = (findings.profile, nodes_up(&findings.status));
     (is_due && findings.status.degraded_stripes > 0 && up < profile.shards()).then(|| {
         format!(
@@ -327,7 +319,7 @@ pub(super) fn nodes_for_large_writes(profile: Profile) -> usize {
 
 /// The headline counts the failures that stored files survive. Writes may stop earlier.
 fn blocked_writes_warning(findings: &HealthFindings) -> Option<String> {
-    let (profile, tolerated) = (findings.profile, findings.health.as_ref()?.storage.failures_tolerated);
+    let (profile, tolerated) = (findings.profile, findings.health.storage.failures_tolerated);
     let up = nodes_up(&findings.status);
     let least = nodes_for_large_writes(profile);
     let failures = up.checked_sub(least)? + 1;
@@ -403,8 +395,7 @@ mod tests {
     }
 
     fn findings(health: &Health) -> HealthFindings {
-        let (machines, base) = (Some(machines(6)), HealthFindings::new(health.status.clone(), health.profile));
-        HealthFindings { health: Some(health.clone()), machines, ..base }
+        HealthFindings::new(health.clone(), machines(6))
     }
 
     /// Machines of which one may fail.
@@ -424,7 +415,7 @@ mod tests {
         let health = cluster(&[NodeState::Up; 6], &["leader", "follower", "follower"]);
         let stored = |tolerated, crowded_stripes| {
             let stripes = Some(StripeSpread { failures_tolerated: Some(tolerated), crowded_stripes });
-            Some(MachineHealth { stripes, ..machines(3) })
+            MachineHealth { stripes, ..machines(3) }
         };
         let unsafe_on = |count| MachineHealth { new_file_failures_tolerated: 0, ..machines(count) };
         let two = MachineHealth { safer_profile: Profile::new(2, 2).ok(), ..unsafe_on(2) };
@@ -434,11 +425,10 @@ mod tests {
         for (machines, end, warning) in [
             (stored(1, 0), ", or 1 machine failure", None),
             (stored(0, 0), none, Some("some files have an erasure code that needs more machines")),
-            (Some(two), none, Some("`torchfs policy set / --ec 2+2`")),
-            (Some(MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }), none, Some("`torchfs meta add`")),
-            (Some(unsafe_on(1)), ", but no machine failure: all storage nodes are on one machine", None),
-            (Some(MachineHealth { stripes: None, ..machines(3) }), "still counting how many machines may fail", None),
-            (None, "do not report how many machines may fail", None),
+            (two, none, Some("`torchfs policy set / --ec 2+2`")),
+            (MachineHealth { metadata_failures_tolerated: 0, ..machines(3) }, none, Some("`torchfs meta add`")),
+            (unsafe_on(1), ", but no machine failure: all storage nodes are on one machine", None),
+            (MachineHealth { stripes: None, ..machines(3) }, "still counting how many machines may fail", None),
         ] {
             let HealthReport { verdict, headline, warnings, .. } =
                 HealthFindings { machines, ..findings(&health) }.into();
@@ -522,7 +512,7 @@ mod tests {
         let text = |nodes: usize| {
             let mut health = cluster(&[vec![NodeState::Down], vec![NodeState::Up; nodes]].concat(), &["leader"]);
             health.status.degraded_stripes = 1;
-            let repair = Some(RepairStatus { silent_nodes: vec![(NodeId(1), 540)], ..RepairStatus::default() });
+            let repair = RepairStatus { silent_nodes: vec![(NodeId(1), 540)], ..RepairStatus::default() };
             HealthReport::from(HealthFindings { repair, ..findings(&health) }).repairs.concat()
         };
         assert_eq!(text(5), "not possible yet: stripes of 4+2 need 6 running storage nodes, and there are 5");
@@ -570,21 +560,6 @@ mod tests {
         assert!(assess(&health).headline.starts_with("UNREADABLE: 3 of 40 stripes"), "{:?}", assess(&health));
         health.storage.lost_stripes = 1;
         assert_eq!(assess(&health).verdict, Verdict::DataLoss);
-    }
-
-    #[test]
-    fn without_health_information_files_may_be_unreadable() {
-        use NodeState::{Down, Up};
-        let assess = |stores: &[NodeState], degraded_stripes| {
-            let mut health = cluster(stores, &["leader"]);
-            health.status.degraded_stripes = degraded_stripes;
-            HealthReport::from(HealthFindings { health: None, ..findings(&health) })
-        };
-        assert_eq!(assess(&[Up; 6], 0).verdict, Verdict::Healthy);
-        assert_eq!(assess(&[Down, Down, Up, Up, Up, Up], 40).verdict, Verdict::AtRisk);
-        let three_down = assess(&[Down, Down, Down, Up, Up, Up], 40);
-        assert_eq!(three_down.verdict, Verdict::Unavailable);
-        assert!(three_down.headline.starts_with("UNREADABLE: perhaps"), "{three_down:?}");
     }
 
     #[test]

@@ -11,28 +11,28 @@ use crate::layout::Profile;
 use crate::meta::maintenance::{ClusterOverview, EarlyExpiry, PeerLoad};
 use crate::meta::tolerance::ToleranceReport;
 use crate::meta::{
-    DelegationHolder, Health, MachineHealth, MetaHealth, NodeState, OriginTotals, RepairStatus, RestoredBackup,
-    RetainedTotals, Status, StorageMachine, Timestamp,
+    DelegationHolder, Health, MachineHealth, MetaHealth, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals,
+    Status, StorageMachine, Timestamp,
 };
 use crate::rpc::PeerList;
 use crate::security::SecurityState;
 
-/// The state of a cluster as its nodes report it. Metadata nodes of earlier releases leave out the optional parts.
+/// The state of a cluster as its nodes report it.
 #[derive(Clone, Debug)]
 pub struct HealthFindings {
     /// Nodes, files and bytes.
     pub status: Status,
     /// How many failures are tolerated.
-    pub health: Option<Health>,
+    pub health: Health,
     /// The progress of repair.
-    pub repair: Option<RepairStatus>,
+    pub repair: RepairStatus,
     /// What can be restored.
-    pub retained: Option<RetainedTotals>,
-    /// What exists only at the origins of lazy imports.
+    pub retained: RetainedTotals,
+    /// What exists only at the origins of lazy imports. `None` with the credentials of a node.
     pub origins: Option<OriginTotals>,
-    /// The clients that hold a delegation for write-back.
+    /// The clients that hold a delegation for write-back. `None` with the credentials of a node.
     pub holders: Option<Vec<DelegationHolder>>,
-    /// The stripes that lack hashes. Also `None` while the leader counts them after an upgrade.
+    /// The stripes that lack hashes. `None` while the leader counts them after an upgrade.
     pub unhashed_stripes: Option<u64>,
     /// The erasure code of the root directory.
     pub(super) profile: Profile,
@@ -40,16 +40,16 @@ pub struct HealthFindings {
     pub(super) reasons_down: Vec<(NodeId, String)>,
     /// Storage nodes with the number of their shards that are damaged or missing.
     pub(super) bad_shards: Vec<(NodeId, u64)>,
-    pub(super) security: Option<SecurityState>,
+    pub(super) security: SecurityState,
     /// The backup from which the metadata was restored, if that is not confirmed yet.
     pub(super) restored: Option<RestoredBackup>,
-    /// Which stripes with too many bad shards are lost. `None` if there are none, or if the leader cannot tell.
+    /// Which stripes with too many bad shards are lost. `None` if there are none, or if none was read in time.
     pub(super) loss: Option<LossCheck>,
     pub(super) peers: PeerVersions,
     pub(super) cache_groups: Vec<CacheGroupInfo>,
-    pub(super) machines: Option<MachineHealth>,
+    pub(super) machines: MachineHealth,
     #[doc(hidden)]
-    pub overview: Option<ClusterOverview>,
+    pub overview: ClusterOverview,
     #[doc(hidden)]
     pub tolerance: Option<ToleranceReport>,
     pub(super) early_expiry: Option<EarlyExpiry>,
@@ -57,29 +57,28 @@ pub struct HealthFindings {
 }
 
 impl HealthFindings {
-    /// Only what every release reports.
+    /// The findings of a cluster that has nothing else to report.
     #[doc(hidden)]
     #[must_use]
-    pub fn new(status: Status, profile: Profile) -> Self {
-        let (health, repair, retained, reasons_down, bad_shards, security, restored, loss, peers) = Default::default();
+    pub fn new(health: Health, machines: MachineHealth) -> Self {
         HealthFindings {
-            status,
+            status: health.status.clone(),
+            profile: health.profile,
             health,
-            repair,
-            retained,
+            repair: RepairStatus::default(),
+            retained: RetainedTotals::default(),
             origins: None,
             holders: None,
             unhashed_stripes: None,
-            profile,
-            reasons_down,
-            bad_shards,
-            security,
-            restored,
-            loss,
-            peers,
+            reasons_down: Vec::new(),
+            bad_shards: Vec::new(),
+            security: SecurityState::new(false, []),
+            restored: None,
+            loss: None,
+            peers: PeerVersions::default(),
             cache_groups: Vec::new(),
-            machines: None,
-            overview: None,
+            machines,
+            overview: ClusterOverview::default(),
             tolerance: None,
             early_expiry: None,
             loads: Vec::new(),
@@ -89,16 +88,16 @@ impl HealthFindings {
     /// The storage nodes.
     #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNode> {
-        self.status.stores.iter().map(|store| StorageNode::new(store, self.repair.as_ref(), &self.peers)).collect()
+        self.status.stores.iter().map(|store| StorageNode::new(store, &self.repair, &self.peers)).collect()
     }
 
-    /// How many machines may fail, whichever they are, with all files and the metadata still available. `None` if the
-    /// metadata nodes run an earlier release, or while the leader counts the stripes of a large cluster.
+    /// How many machines may fail, whichever they are, with all files and the metadata still available. `None` while the
+    /// leader counts the stripes of a large cluster.
     #[must_use]
     pub fn machine_failures_tolerated(&self) -> Option<u32> {
-        let (health, machines) = (self.health.as_ref()?, self.machines.as_ref()?);
+        let machines = &self.machines;
         let most = machines.metadata_failures_tolerated.min(machines.new_file_failures_tolerated);
-        let most = most.min(health.storage.failures_tolerated);
+        let most = most.min(self.health.storage.failures_tolerated);
         match machines.stripes {
             Some(stripes) => Some(stripes.failures_tolerated.map_or(most, |stored| stored.min(most))),
             None => (most == 0).then_some(0),
@@ -108,25 +107,25 @@ impl HealthFindings {
     /// The same for racks. Also `None` if all storage nodes are in one.
     #[must_use]
     pub fn rack_failures_tolerated(&self) -> Option<u32> {
-        self.overview.as_ref()?.rack_failures_tolerated
+        self.overview.rack_failures_tolerated
     }
 
     /// Whole stripes with too many shards on one machine or rack. The cluster spreads them by itself.
     #[must_use]
     pub fn crowded_stripes(&self) -> Option<u64> {
-        Some(self.machines.as_ref()?.stripes?.crowded_stripes)
+        Some(self.machines.stripes?.crowded_stripes)
     }
 
     /// The age of the latest backup of the metadata.
     #[must_use]
     pub fn backup_age(&self) -> Option<std::time::Duration> {
-        Some(std::time::Duration::from_secs(self.overview.as_ref()?.backup?.age_seconds))
+        Some(std::time::Duration::from_secs(self.overview.backup?.age_seconds))
     }
 
     /// When the first certificate of the leader and of its connected peers expires, and whose it is.
     #[must_use]
     pub fn first_expiry(&self) -> Option<(Timestamp, String)> {
-        let leader = self.overview.as_ref()?.certificate_expires.map(|time| (time, "the metadata leader".to_owned()));
+        let leader = self.overview.certificate_expires.map(|time| (time, "the metadata leader".to_owned()));
         self.loads.iter().filter_map(|peer| Some((peer.usage?.certificate?.1, peer_text(peer)))).chain(leader).min()
     }
 
@@ -146,11 +145,11 @@ impl HealthFindings {
         busy.into_iter().map(|peer| (peer, self.peers.token_name(peer.token))).collect()
     }
 
-    /// The machines of the storage nodes. `None` if the metadata nodes run an earlier release.
+    /// The machines of the storage nodes.
     #[doc(hidden)]
     #[must_use]
-    pub fn machines(&self) -> Option<&[StorageMachine]> {
-        self.machines.as_ref().map(|health| health.machines.as_slice())
+    pub fn machines(&self) -> &[StorageMachine] {
+        &self.machines.machines
     }
 
     /// The clients that are connected to the leader.
@@ -182,7 +181,7 @@ impl HealthFindings {
     /// The disk and clock of a metadata node, if it answered.
     #[must_use]
     pub fn meta_health(&self, id: MetaId) -> Option<&MetaHealth> {
-        self.health.as_ref()?.metas.iter().find(|found| found.id == id)
+        self.health.metas.iter().find(|found| found.id == id)
     }
 
     /// The disk usage of a metadata node, if it answered.
@@ -196,13 +195,13 @@ impl HealthFindings {
     /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.
     #[must_use]
     pub fn repair_seconds_left(&self) -> Option<u64> {
-        repair_status::seconds_left(self.repair.as_ref()?)
+        repair_status::seconds_left(&self.repair)
     }
 
     /// Stripes whose content cannot be restored, because too many of their shards are bad at the same place.
     #[must_use]
     pub fn lost_stripes(&self) -> u64 {
-        let bad = self.health.as_ref().map_or(0, |health| health.storage.lost_stripes);
+        let bad = self.health.storage.lost_stripes;
         match &self.loss {
             Some(loss) if loss.lost.is_empty() => 0,
             // Those that were not checked may be lost, too.
@@ -215,19 +214,13 @@ impl HealthFindings {
     #[must_use]
     pub fn unavailable_stripes(&self) -> u64 {
         let of_damaged = self.loss.as_ref().map_or(0, |loss| loss.unavailable);
-        self.health.as_ref().map_or(0, |health| health.storage.unavailable_stripes) + of_damaged
+        self.health.storage.unavailable_stripes + of_damaged
     }
 
     /// Stripes with too many damaged shards that can be read block by block.
     #[must_use]
     pub fn damaged_stripes(&self) -> u64 {
         let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
-        self.health.as_ref().map_or(0, |health| health.storage.lost_stripes).saturating_sub(unreadable)
-    }
-
-    /// Whether every file is readable even if all missing shards belong to one stripe.
-    pub(super) fn is_surely_readable(&self) -> bool {
-        let down = self.status.stores.iter().filter(|store| store.record.state == NodeState::Down).count() as u64;
-        self.status.degraded_stripes == 0 || down + self.status.bad_shards <= u64::from(self.profile.parity)
+        self.health.storage.lost_stripes.saturating_sub(unreadable)
     }
 }

@@ -8,7 +8,7 @@ use super::assessment::Verdict;
 use super::comparison::{CheckDepth, StorageComparison, StripeFinding, UnneededShards};
 use super::faults::{ShardFault, WRONG_PARITY_REMEDY};
 use super::files::{StoredBatch, StoredFile, StoredFiles};
-use super::repair_status::{self, of_node};
+use super::repair_status::of_node;
 use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
@@ -41,7 +41,7 @@ pub async fn fsck<F>(
 ) -> Result<FileSystemCheck> {
     Ok(FileSystemCheck {
         comparison: StorageComparison::connect(client, progress.clone(), depth).await?,
-        repair: repair_status::find(client).await.unwrap_or_default(),
+        repair: client.meta().repair_status().await?,
         files: StoredFiles::below(client, path.path_bytes()).await?,
         has_all_files: RemotePath::new(path.path_bytes()).bytes() == b"/" && !client.is_scoped(),
         origins: (depth == CheckDepth::Data).then(|| client.clone()),

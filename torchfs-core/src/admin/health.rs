@@ -6,7 +6,6 @@
 use super::assessment::HealthReport;
 use super::findings::HealthFindings;
 use super::peers::PeerVersions;
-use super::repair_status::{self, PATIENCE, if_known};
 use super::{loss, members};
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
@@ -17,7 +16,6 @@ use crate::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
 use crate::shard::ShardStore;
 use crate::text::printable;
 use futures::future::{BoxFuture, join_all};
-use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -39,41 +37,39 @@ pub async fn health(client: &Client) -> Result<HealthReport> {
 fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
     client.home().boxed(async move {
         let endpoint = client.endpoint()?;
-        let (status, health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
+        let meta = client.meta();
+        let (health, mut peers) = Box::pin(fetch_settled_health(client, &endpoint)).await?;
         if peers.has_tokens() {
-            peers.set_descriptions(if_known(client.meta().token_descriptions()).await.unwrap_or_default());
+            peers.set_descriptions(meta.token_descriptions().await?);
         }
-        let leader = status.metas.iter().find(|meta| meta.id == status.leader);
+        let status = health.status.clone();
+        let leader = status.metas.iter().find(|node| node.id == status.leader);
+        let (_, restored) = members::find(client).await?;
+
         let findings = HealthFindings {
-            profile: match &health {
-                Some(health) => health.profile,
-                None => client.profile("/").await?,
-            },
+            profile: health.profile,
             reasons_down: reasons_down(&status, &endpoint).await,
-            bad_shards: match status.bad_shards {
-                0 => Vec::new(),
-                _ => if_known(client.meta().bad_shards()).await.unwrap_or_default(),
-            },
-            security: if_known(client.meta().security()).await,
-            repair: repair_status::find(client).await,
-            restored: if_known(members::find(client)).await.and_then(|(_, restored)| restored),
-            loss: match (&health, leader) {
+            bad_shards: if status.bad_shards == 0 { Vec::new() } else { meta.bad_shards().await? },
+            security: meta.security().await?,
+            repair: meta.repair_status().await?,
+            restored,
+            loss: match leader {
                 // A client with a scope cannot read the stripes of others, so the verdict of metadata stands.
-                (Some(health), Some(leader)) if health.storage.lost_stripes > 0 && !client.is_scoped() => {
+                Some(leader) if health.storage.lost_stripes > 0 && !client.is_scoped() => {
                     Box::pin(loss::check(client, &endpoint, &leader.addr)).await?
                 }
                 _ => None,
             },
-            retained: retained_totals(client).await,
-            origins: if_known(client.meta().origin_totals()).await,
-            holders: if_known(client.meta().delegation_holders()).await,
-            cache_groups: if_known(Box::pin(client.cache_groups())).await.unwrap_or_default(),
-            machines: if_known(client.meta().machine_health()).await,
-            overview: if_known(client.meta().overview()).await,
-            tolerance: if_known(client.meta().tolerance()).await.flatten(),
-            early_expiry: if_known(client.meta().early_expiry()).await.flatten(),
-            loads: if_known(client.meta().peer_loads()).await.unwrap_or_default(),
-            unhashed_stripes: if_known(client.meta().unhashed_stripes()).await.flatten(),
+            retained: meta.retained_totals().await?,
+            origins: if_permitted(meta.origin_totals().await)?,
+            holders: if_permitted(meta.delegation_holders().await)?,
+            cache_groups: Box::pin(client.cache_groups()).await?,
+            machines: meta.machine_health().await?,
+            overview: meta.overview().await?,
+            tolerance: meta.tolerance().await?,
+            early_expiry: meta.early_expiry().await?,
+            loads: meta.peer_loads().await?,
+            unhashed_stripes: meta.unhashed_stripes().await?,
             status,
             health,
             peers,
@@ -82,48 +78,34 @@ fn health_boxed(client: &Client) -> BoxFuture<'_, Result<HealthReport>> {
     })
 }
 
-/// The number and size of the earlier versions. `None` if metadata does not tell within three seconds.
-pub async fn retained_totals(client: &Client) -> Option<RetainedTotals> {
-    client.home().finish(if_known(client.meta().retained_totals())).await
+/// The credentials of a node do not permit queries about files.
+fn if_permitted<T>(answer: Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// The number and size of the earlier versions.
+pub async fn retained_totals(client: &Client) -> Result<RetainedTotals> {
+    client.meta().retained_totals().await
 }
 
 /// Waits until each storage node has reported to the leader and is connected, or is marked as down. Until then, a node
 /// that has just ended, or did not start, counts as up.
-pub(super) async fn fetch_settled_health(
-    client: &Client,
-    endpoint: &Endpoint,
-) -> Result<(Status, Option<Health>, PeerVersions)> {
+pub(super) async fn fetch_settled_health(client: &Client, endpoint: &Endpoint) -> Result<(Health, PeerVersions)> {
     let end = Instant::now() + NODE_DOWN_AFTER + HEARTBEAT_INTERVAL;
     loop {
-        let (status, health) = fetch_health(client).await?;
-        let peers = PeerVersions::find(&status, endpoint).await;
+        let health = client.health().await?;
+        let peers = PeerVersions::find(&health.status, endpoint).await;
         let is_doubtful = |store: &StoreStatus| {
             let is_disconnected = peers.clients().is_some() && peers.store_version(store.record.uuid).is_none();
             store.record.state == NodeState::Up && (store.load.is_none() || is_disconnected)
         };
-        if !status.stores.iter().any(is_doubtful) || Instant::now() >= end {
-            return Ok((status, health, peers));
+        if !health.status.stores.iter().any(is_doubtful) || Instant::now() >= end {
+            return Ok((health, peers));
         }
         sleep(HEARTBEAT_INTERVAL / 2).await;
-    }
-}
-
-/// Asks for the health of the cluster. Earlier releases only answer the status, so that is requested as
-/// well if the answer is late.
-async fn fetch_health(client: &Client) -> Result<(Status, Option<Health>)> {
-    let known = |health: Health| (health.status.clone(), Some(health));
-    let mut health = pin!(client.health());
-    tokio::select! {
-        answer = &mut health => return answer.map(known),
-        () = sleep(PATIENCE) => {}
-    }
-    let status = tokio::select! {
-        answer = &mut health => return answer.map(known),
-        status = client.status() => status?,
-    };
-    match timeout(PATIENCE, health).await {
-        Ok(answer) => answer.map(known),
-        Err(_) => Ok((status, None)),
     }
 }
 

@@ -20,8 +20,11 @@ pub(super) fn down(findings: &HealthFindings) -> Vec<&StorageMachine> {
         stores.iter().any(|store| store.record.id == node && store.record.state == NodeState::Down)
             && findings.reasons_down.iter().all(|(other, _)| *other != node)
     };
-    let all = findings.machines.iter().filter(|found| found.machines.len() > 1).flat_map(|found| &found.machines);
-    let down = all.filter(|it| {
+    let all = findings.machines();
+    if all.len() <= 1 {
+        return Vec::new();
+    }
+    let down = all.iter().filter(|it| {
         let mut own = metas.iter().filter(|meta| meta.addr.rsplit_once(':').is_some_and(|(host, _)| host == it.name));
         it.nodes.len() + own.clone().count() > 1
             && own.all(|meta| meta.state == "down")
@@ -32,9 +35,6 @@ pub(super) fn down(findings: &HealthFindings) -> Vec<&StorageMachine> {
 
 /// The end of the headline. `more` is a word before the noun.
 pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
-    let Some(machines) = &findings.machines else {
-        return "; the metadata nodes do not report how many machines may fail".to_owned();
-    };
     let racks = match findings.rack_failures_tolerated() {
         None => String::new(),
         Some(0) => ", but no whole rack".to_owned(),
@@ -42,7 +42,7 @@ pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
     };
     match findings.machine_failures_tolerated() {
         None => "; the leader is still counting how many machines may fail".to_owned(),
-        Some(0) if machines.machines.len() == 1 => {
+        Some(0) if findings.machines().len() == 1 => {
             ", but no machine failure: all storage nodes are on one machine".to_owned()
         }
         Some(0) => format!(", but no {more}machine failure"),
@@ -53,9 +53,10 @@ pub(super) fn tolerance_text(findings: &HealthFindings, more: &str) -> String {
 
 /// What keeps a cluster on several machines from surviving the failure of one, although all nodes run.
 pub(super) fn layout_warnings(findings: &HealthFindings) -> Vec<String> {
-    let Some(machines) = findings.machines.as_ref().filter(|found| found.machines.len() > 1) else {
+    let machines = &findings.machines;
+    if machines.machines.len() <= 1 {
         return Vec::new();
-    };
+    }
     let mut warnings = Vec::new();
     if machines.new_file_failures_tolerated == 0 {
         warnings
@@ -87,9 +88,8 @@ pub(super) fn crowded_reason(findings: &HealthFindings) -> Option<String> {
         }
     };
     let place = if findings.rack_failures_tolerated().is_some() { "machine or rack" } else { "machine" };
-    let who = if findings.overview.is_some() { "the cluster" } else { "`torchfs rebalance`" };
     let stripes = counted(stripes, "stripe has", "stripes have");
-    Some(format!("{stripes} too many shards on one {place}: {who} spreads the shards{condition}"))
+    Some(format!("{stripes} too many shards on one {place}: the cluster spreads the shards{condition}"))
 }
 
 /// One sentence for the repair of each machine with several nodes that is down, and the nodes of all other machines.
@@ -114,7 +114,7 @@ pub(super) fn repair_lines(findings: &HealthFindings, repair: &RepairStatus) -> 
 
 /// How long the repair of the silent nodes would take, if all running nodes took part.
 fn forecast(findings: &HealthFindings, repair: &RepairStatus) -> Option<String> {
-    let overview = findings.overview.as_ref()?;
+    let overview = &findings.overview;
     // A repair that has begun shows its measured rate, as soon as it has one.
     let is_unmeasured = repair.bytes_per_second == 0 && repair.homeless_shards == 0 && repair.unreadable_stripes == 0;
     let waiting = repair.silent_nodes.iter().filter(|(_, seconds)| *seconds > 0 || is_unmeasured);
@@ -132,7 +132,7 @@ fn forecast(findings: &HealthFindings, repair: &RepairStatus) -> Option<String> 
 
 /// What an administrator has set for repair.
 pub(super) fn maintenance_lines(findings: &HealthFindings) -> Vec<String> {
-    let Some(overview) = &findings.overview else { return Vec::new() };
+    let overview = &findings.overview;
     let held = |machine: &StorageMachine| {
         let held: Vec<_> = overview.holds.iter().filter(|(node, _)| machine.nodes.contains(node)).collect();
         let left = seconds_text(held.iter().map(|(_, seconds)| *seconds).min()?);
@@ -146,7 +146,7 @@ pub(super) fn maintenance_lines(findings: &HealthFindings) -> Vec<String> {
     };
     let rate =
         overview.repair_bytes_per_second.map(|rate| format!("the rate is set to {}/s on each node", size_text(rate)));
-    findings.machines().into_iter().flatten().filter_map(held).chain(rate).collect()
+    findings.machines().iter().filter_map(held).chain(rate).collect()
 }
 
 fn seconds_text(seconds: u64) -> String {
@@ -183,7 +183,7 @@ impl MachineSummary {
             }
             summary
         };
-        let mut all: Vec<Self> = findings.machines().into_iter().flatten().map(of).collect();
+        let mut all: Vec<Self> = findings.machines().iter().map(of).collect();
         all.sort_by(|a, b| (&a.rack, a.name.len(), &a.name).cmp(&(&b.rack, b.name.len(), &b.name)));
         all
     }

@@ -38,10 +38,10 @@ async fn effects(client: &Client, name: &str) -> Result<StopEffects> {
 /// # Errors
 /// `NotFound` for an unknown name.
 pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
-    let (_, health, _) = client.home().run(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
+    let (health, _) = client.home().run(super::health::fetch_settled_health(client, &client.endpoint()?)).await?;
     let StopEffects { nodes, unreadable_stripes, blocks_commits, keeps_quorum, nodes_left } =
         effects(client, name).await?;
-    let unreadable_now = health.as_ref().map_or(0, |it| it.storage.unavailable_stripes + it.storage.lost_stripes);
+    let unreadable_now = health.storage.unavailable_stripes + health.storage.lost_stripes;
     let of_files = match unreadable_stripes {
         Some(1..) if unreadable_now > 0 => Some(format!(
             "{} unreadable already: `torchfs status --files` lists the files",
@@ -56,7 +56,7 @@ pub async fn check_stop(client: &Client, name: &str) -> Result<StopCheck> {
     };
     let of_metadata = (!keeps_quorum)
         .then(|| "the metadata nodes would have no quorum; one that may be running there counts as stopped".to_owned());
-    let needed = health.map_or(0, |health| nodes_for_large_writes(health.profile));
+    let needed = nodes_for_large_writes(health.profile);
     let writes =
         format!("large files need {needed} running storage nodes to be written, and {nodes_left} would be left");
     let warnings = Vec::from_iter(((nodes_left as usize) < needed).then_some(writes));

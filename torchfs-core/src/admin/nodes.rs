@@ -6,7 +6,7 @@
 
 use super::assessment::too_few_nodes;
 use super::peers::PeerVersions;
-use super::repair_status::{self, POLL_INTERVAL, RepairDeadline, StorageNode, of_node};
+use super::repair_status::{POLL_INTERVAL, RepairDeadline, StorageNode, of_node};
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
@@ -30,14 +30,15 @@ const REMOVAL_REQUESTS_MAX: u32 = 100;
 /// How long to wait until a node that was just stopped counts as down.
 const DOWN_DEADLINE: Duration = NODE_DOWN_AFTER.saturating_add(Duration::from_secs(3));
 
-/// Deadline for the state of a scrub. Storage nodes of earlier releases do not answer.
+/// Deadline for the state of a scrub.
 const SCRUB_DEADLINE: Duration = Duration::from_secs(5);
 
 /// All storage nodes, by number.
 pub async fn storage_nodes(client: &Client) -> Result<Vec<StorageNode>> {
-    let (status, repair) = (client.status().await?, repair_status::find(client).await);
+    let status = client.status().await?;
+    let repair = client.meta().repair_status().await?;
     let peers = PeerVersions::find(&status, &client.endpoint()?).await;
-    Ok(status.stores.iter().map(|store| StorageNode::new(store, repair.as_ref(), &peers)).collect())
+    Ok(status.stores.iter().map(|store| StorageNode::new(store, &repair, &peers)).collect())
 }
 
 /// A sentence on the consequences if an erasure code needs more storage nodes than are up.
@@ -194,10 +195,8 @@ async fn scrub_node(endpoint: &Endpoint, node: &NodeRecord, request: ScrubReques
     match timeout(SCRUB_DEADLINE, client.scrub(request)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => Err(error),
-        _ => {
-            let error = failure(ErrorKind::Protocol, "runs an earlier release, which does not know the request");
-            Err(hinted(error, "install this release on the node"))
-        }
+        Ok(Err(error)) => Err(error.context(format!("storage node {} ({})", node.id, node.addr))),
+        Err(_) => Err(failure(ErrorKind::Timeout, "does not respond in time")),
     }
 }
 

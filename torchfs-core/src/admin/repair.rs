@@ -5,7 +5,7 @@
 
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, WRONG_PARITY_REMEDY, confirm_loss, read_shards};
 use super::files::{StoredFile, StoredFiles, is_affected};
-use super::repair_status::{self, POLL_INTERVAL, RepairDeadline};
+use super::repair_status::{POLL_INTERVAL, RepairDeadline};
 use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
@@ -29,7 +29,7 @@ const REPORT_MAX: usize = 256;
 /// Repairs a file, or all files below a directory, and waits until they are whole. [`FileRepair`] has the steps.
 ///
 /// # Errors
-/// `NotFound`; `Unsupported` if the metadata nodes run a release without repair.
+/// `NotFound`.
 pub async fn repair<F>(client: &Client, path: impl AsPath<F>) -> Result<RepairReport> {
     let mut repair = FileRepair::new(client, Arc::default()).await?;
     repair.check(path).await?;
@@ -67,19 +67,12 @@ impl FileRepair {
     /// `progress` counts the files and bytes that are checked.
     ///
     /// # Errors
-    /// `Unsupported` if the metadata nodes run a release without repair; `PermissionDenied` for a client with a scope.
+    /// `PermissionDenied` for a client with a scope.
     pub async fn new(client: &Client, progress: Arc<Progress>) -> Result<Self> {
         if client.is_scoped() {
             let error =
                 Error::new(ErrorKind::PermissionDenied, "a client with a scope cannot report shards for repair");
             return Err(hinted(error, "`torchfs fsck` checks the files; ask an administrator to repair them"));
-        }
-        if repair_status::find(client).await.is_none() {
-            let message = "the metadata nodes run an earlier release, which repairs nothing";
-            return Err(hinted(
-                Error::new(ErrorKind::Unsupported, message),
-                "install this release on the metadata nodes",
-            ));
         }
         Ok(FileRepair {
             client: client.clone(),

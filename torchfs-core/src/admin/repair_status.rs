@@ -3,17 +3,13 @@
 //! [`RepairDeadline`] is the stall timeout of the commands that wait for a repair, a drain or a rebalancing.
 
 use super::peers::PeerVersions;
-use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::{counted, duration_text, size_text};
 use crate::meta::{NodeLoad, NodeRecord, RepairStatus, StoreStatus};
 use crate::text::printable;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
-
-/// Metadata nodes of earlier releases do not answer queries that they do not know.
-pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+use tokio::time::Instant;
 
 /// Time between two questions while waiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,7 +34,7 @@ pub struct StorageNode {
     pub load: Option<NodeLoad>,
     /// The space that it may use.
     pub capacity_bytes: u64,
-    /// The release of its program. `None` if the node is down or runs an earlier release.
+    /// The release of its program. `None` if the node is not connected to the leader.
     pub version: Option<String>,
     /// Shards that are still to be stored on other nodes; `None` unless the node is lost or being drained.
     pub shards_left: Option<u64>,
@@ -47,27 +43,17 @@ pub struct StorageNode {
 }
 
 impl StorageNode {
-    pub(super) fn new(store: &StoreStatus, repair: Option<&RepairStatus>, peers: &PeerVersions) -> Self {
+    pub(super) fn new(store: &StoreStatus, repair: &RepairStatus, peers: &PeerVersions) -> Self {
         let StoreStatus { record, load } = store.clone();
         StorageNode {
             capacity_bytes: load.map_or(record.capacity_bytes, |load| load.capacity_bytes),
             version: peers.store_version(record.uuid).map(str::to_owned),
-            shards_left: repair.and_then(|repair| of_node(&repair.leaving_nodes, record.id)),
-            seconds_until_repair: repair.and_then(|repair| of_node(&repair.silent_nodes, record.id)),
+            shards_left: of_node(&repair.leaving_nodes, record.id),
+            seconds_until_repair: of_node(&repair.silent_nodes, record.id),
             record,
             load,
         }
     }
-}
-
-/// The answer to a query; `None` if the metadata nodes run a release without it.
-pub(super) async fn if_known<T>(query: impl Future<Output = Result<T>>) -> Option<T> {
-    timeout(PATIENCE, query).await.ok()?.ok()
-}
-
-/// Asks for the progress of repair. `None` if the metadata nodes run an earlier release.
-pub(super) async fn find(client: &Client) -> Option<RepairStatus> {
-    client.home().finish(if_known(client.meta().repair_status())).await
 }
 
 /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.

@@ -95,8 +95,7 @@ async fn end_rotation(metadata_addrs: &[String], keyring: &Keyring, is_forced: b
     let clients = outdated_clients(&client, &next).await?;
     if !clients.is_empty() && !is_forced {
         let message = format!("these clients would lose their access:\n  {}", clients.join("\n  "));
-        let hint =
-            "repeat the command in a minute, or add --force; earlier releases renew within a day, or at a restart";
+        let hint = "repeat the command in a minute, or add --force";
         return Err(hinted(Error::new(ErrorKind::Conflict, message), hint));
     }
     client.meta().change_security(SecurityOp::ReplaceAuthority(AuthorityPem(next.to_pem()))).await.map(|()| clients)
@@ -104,10 +103,7 @@ async fn end_rotation(metadata_addrs: &[String], keyring: &Keyring, is_forced: b
 
 /// The connected clients that have not reported a certificate of the new authority.
 async fn outdated_clients(client: &Client, next: &CertificateAuthority) -> Result<Vec<String>> {
-    let peers = match client.meta().peer_loads().await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => Vec::new(),
-        peers => peers?,
-    };
+    let peers = client.meta().peer_loads().await?;
     let outdated = peers.iter().filter(|peer| peer.program.is_some()).filter_map(|peer| {
         let reason = match peer.usage {
             Some(usage) if usage.certificate?.0 != AuthorityFingerprint::of(next.certificate()) => {

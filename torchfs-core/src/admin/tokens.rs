@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a new cluster may take until it can store tokens.
-const FOUNDING_DEADLINE: Duration = Duration::from_secs(5);
+/// How long the creation of a token waits for the leader to count the files.
+const COUNTING_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Maximum number of characters in the name of a token.
 pub const TOKEN_NAME_CHARS_MAX: usize = 64;
@@ -169,7 +169,7 @@ pub async fn create_token(client: &Client, grant: TokenGrant, lifetime: Duration
 /// # Errors
 /// - `InvalidInput` for an impossible name, a scope that does not fit the grant, or a directory that is given twice.
 /// - `NotFound` or `NotDirectory` for a path of the scope.
-/// - `Unsupported` if the cluster does not use TLS, or until all metadata nodes are upgraded.
+/// - `Unsupported` if the cluster does not use TLS.
 /// - `Conflict` for a scope while the cluster accepts connections without TLS, or counts its files after an upgrade.
 /// - Errors of storage, if the stripes of the scope cannot be read or written. The new token is then revoked.
 pub async fn create_token_with(
@@ -197,11 +197,9 @@ pub async fn create_token_with(
             true => MetaOp::Security(SecurityOp::CreateToken(token)),
             false => ExtendedOp::CreateToken(token, description).into(),
         };
-        // A new cluster of release 0.3 or earlier cannot store tokens in its first second.
+        // A scope is refused until the leader has counted the files. That takes a moment in a small cluster.
         while let Err(error) = client.meta().apply_for_done(create.clone()).await {
-            if !matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict)
-                || begin.elapsed() > FOUNDING_DEADLINE
-            {
+            if error.kind() != ErrorKind::Conflict || begin.elapsed() > COUNTING_DEADLINE {
                 return Err(error);
             }
             sleep(Duration::from_millis(100)).await;

@@ -25,7 +25,7 @@ impl HealthFindings {
     #[doc(hidden)]
     #[must_use]
     pub fn tolerance_summary(&self) -> Option<String> {
-        let report = self.tolerance.filter(|_| self.machines().is_some_and(|machines| machines.len() > 1))?;
+        let report = self.tolerance.filter(|_| self.machines().len() > 1)?;
         let FailureCounts { machines, racks } = report.present.failures;
         let mut text = counted(machines.into(), "machine", "machines");
         if racks > 0 {
@@ -74,7 +74,7 @@ pub(super) fn first_machine_warning(findings: &HealthFindings) -> Option<String>
 
 pub(super) fn awaiting_warning(findings: &HealthFindings) -> Option<String> {
     let stripes = findings.tolerance?.awaiting_stripes;
-    let is_rebalancing = findings.repair.as_ref().is_some_and(|repair| repair.is_rebalancing);
+    let is_rebalancing = findings.repair.is_rebalancing;
     let stripes =
         (stripes > 0 && !is_rebalancing).then(|| counted(stripes, "older stripe survives", "older stripes survive"))?;
     Some(format!("{stripes} fewer failures of machines or racks than new ones: `torchfs rebalance` spreads the shards"))

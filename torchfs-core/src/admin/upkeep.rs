@@ -15,7 +15,7 @@ const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 const EARLY_EXPIRY_WARNING: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn warnings(findings: &HealthFindings) -> Vec<String> {
-    let Some(overview) = &findings.overview else { return Vec::new() };
+    let overview = &findings.overview;
     let backup = overview.backup.and_then(|backup| {
         let age = Duration::from_secs(backup.age_seconds);
         let fault = match backup.has_lost_data {

@@ -71,7 +71,7 @@ impl AgeingRun {
     async fn check_claims(&mut self, step: &str) -> Vec<(UnitOf, Vec<u32>)> {
         let found = self.fleet.health().await.findings;
         let claims: [(UnitOf, _); 3] = [
-            (|disk| disk.id.0, found.health.as_ref().map(|health| health.storage.failures_tolerated)),
+            (|disk| disk.id.0, Some(found.health.storage.failures_tolerated)),
             (|disk| disk.machine.into(), found.machine_failures_tolerated()),
             (|disk| rack_of(disk.machine).into(), found.rack_failures_tolerated()),
         ];

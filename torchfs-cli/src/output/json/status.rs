@@ -5,15 +5,14 @@ use serde::Serialize;
 use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StopCheck, StorageNode, Verdict};
 use torchfs_core::group::{CacheGroupInfo, CacheNode};
 use torchfs_core::meta::maintenance::PeerLoad;
-use torchfs_core::meta::{DelegationHolder, Health, MetaStatus, RepairStatus, StorageMachine};
+use torchfs_core::meta::{DelegationHolder, MetaStatus, RepairStatus, StorageMachine};
 use torchfs_core::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
 pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl Serialize {
     let findings @ HealthFindings { status, health, repair, retained, origins, .. } = &report.findings;
-    let (health, clients) = (health.as_ref(), findings.clients());
-    let overview = findings.overview.as_ref();
-    let holds = overview.into_iter().flat_map(|overview| &overview.holds);
+    let clients = findings.clients();
+    let overview = &findings.overview;
     let leader = status.metas.iter().find(|meta| meta.id == status.leader);
     let affected = affected.map(|files| files.iter().map(|file| affected_file(&file.path, file.condition)));
     object! {
@@ -26,15 +25,14 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         reasons: &report.reasons,
         /// Future problems.
         warnings: &report.warnings,
-        /// Null if the metadata nodes run an earlier release, like the next three fields.
-        storage_failures_tolerated: health.map(|health| health.storage.failures_tolerated),
-        metadata_failures_tolerated: health.map(Health::meta_failures_tolerated),
-        unavailable_stripes: health.map(|_| findings.unavailable_stripes()),
+        storage_failures_tolerated: health.storage.failures_tolerated,
+        metadata_failures_tolerated: health.meta_failures_tolerated(),
+        unavailable_stripes: findings.unavailable_stripes(),
         /// Stripes whose content cannot be restored.
-        lost_stripes: health.map(|_| findings.lost_stripes()),
+        lost_stripes: findings.lost_stripes(),
         /// Stripes with too many damaged shards, which are restored block by block.
-        damaged_stripes: health.map(|_| findings.damaged_stripes()),
-        /// With all files and the metadata still available. Also null while the leader counts the stripes.
+        damaged_stripes: findings.damaged_stripes(),
+        /// With all files and the metadata still available. Null while the leader counts the stripes.
         machine_failures_tolerated: findings.machine_failures_tolerated(),
         /// Also null if all storage nodes are in one rack.
         rack_failures_tolerated: findings.rack_failures_tolerated(),
@@ -46,19 +44,19 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
             object! { machines: failures.machines, racks: failures.racks, awaiting_stripes: report.awaiting_stripes }
         }),
         /// The latest backup of the metadata. Null if there is none.
-        backup: overview.and_then(|overview| overview.backup).map(|backup| {
+        backup: overview.backup.map(|backup| {
             object! { age_seconds: backup.age_seconds, kept_bytes: backup.kept_bytes, has_lost_data: backup.has_lost_data }
         }),
         /// The first expiry among the certificates of the leader and its peers.
         certificates_valid_until: findings.first_expiry().map(|(time, _)| super::time_text(time)),
         /// The storage nodes whose repair is held.
-        holds: holds.map(|(node, seconds)| object! { id: node.0, seconds_left: *seconds }).collect::<Vec<_>>(),
+        holds: overview.holds.iter().map(|(node, seconds)| object! { id: node.0, seconds_left: *seconds }).collect::<Vec<_>>(),
         /// Of `repair --rate`, in bytes per second.
-        repair_rate: overview.and_then(|overview| overview.repair_bytes_per_second),
+        repair_rate: overview.repair_bytes_per_second,
         /// The clients that are not idle, the busiest first.
         busy_clients: findings.busy_clients().into_iter().map(busy_client).collect::<Vec<_>>(),
-        /// The machines of the storage nodes. Null if the metadata nodes run an earlier release.
-        machines: findings.machines().map(|machines| machines.iter().map(machine).collect::<Vec<_>>()),
+        /// The machines of the storage nodes.
+        machines: findings.machines().iter().map(machine).collect::<Vec<_>>(),
         leader: object! { id: status.leader.0, addr: leader.map_or("", |meta| &meta.addr) },
         metas: status.metas.iter().map(|meta| metadata_node(meta, findings)).collect::<Vec<_>>(),
         stores: findings.storage_nodes().into_iter().map(storage_node).collect::<Vec<_>>(),
@@ -67,27 +65,26 @@ pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl 
         stored_bytes: status.stored_bytes,
         stripes: status.stripes,
         degraded_stripes: status.degraded_stripes,
-        /// Stripes that lack hashes. Null if the metadata nodes run an earlier release, or still count them.
+        /// Stripes that lack hashes. Null while the leader counts them.
         unhashed_stripes: findings.unhashed_stripes,
         deleted_bytes: status.deleted_bytes,
         /// Earlier versions of files, which can be restored.
-        retained_versions: retained.map(|retained| retained.versions),
+        retained_versions: retained.versions,
         /// Their size without redundancy.
-        retained_bytes: retained.map(|retained| retained.bytes),
+        retained_bytes: retained.bytes,
         /// Files with bytes that exist only at the origin of a lazy import, and these bytes.
         origin_files: origins.map(|origins| origins.files),
         origin_bytes: origins.map(|origins| u64::try_from(origins.bytes).unwrap_or(u64::MAX)),
         bad_shards: status.bad_shards,
         map_version: status.map.0,
-        /// Null if the metadata nodes run an earlier release.
-        repair: repair.as_ref().map(|repair| repair_progress(repair, findings.repair_seconds_left())),
-        /// The connected clients, those with unfinished writes first; at most 1,000. Null if the leader runs an earlier
-        /// release, like the next two fields.
+        repair: repair_progress(repair, findings.repair_seconds_left()),
+        /// The connected clients, those with unfinished writes first; at most 1,000. Null if the leader does not
+        /// answer in time, like the next two fields.
         clients: clients.map(|_| findings.listed_clients().into_iter().map(client).collect::<Vec<_>>()),
         client_count: clients.map(|list| list.client_count),
         /// Files with written data that is not committed yet.
         unfinished_writes: clients.map(|list| list.unfinished_writes),
-        /// The clients that hold directories for write-back. Null if the leader runs an earlier release.
+        /// The clients that hold directories for write-back. Null with the credentials of a node.
         holders: findings.holders.as_ref().map(|holders| holders.iter().map(holder).collect::<Vec<_>>()),
         /// The cache groups that the caller may see.
         cache_groups: findings.cache_groups().iter().map(cache_group).collect::<Vec<_>>(),
@@ -116,7 +113,7 @@ fn busy_client((load, token_name): (&PeerLoad, Option<String>)) -> impl Serializ
         token: load.token.map(|id| id.to_string()),
         token_name: token_name,
         requests_per_second: load.requests_per_second,
-        /// Null in its first five seconds, and for earlier releases, like the next field.
+        /// Null in its first five seconds, like the next field.
         read_bytes_per_second: load.usage.map(|usage| usage.read_bytes_per_second),
         written_bytes_per_second: load.usage.map(|usage| usage.written_bytes_per_second),
     }
@@ -179,7 +176,7 @@ fn metadata_node(meta: &MetaStatus, findings: &HealthFindings) -> impl Serialize
         id: meta.id.0,
         addr: &meta.addr,
         state: &meta.state,
-        /// The release of its program. Null if the node does not answer or runs an earlier release.
+        /// The release of its program. Null if the node does not answer.
         version: findings.meta_version(meta.id),
         /// Null if the node did not answer the leader recently, like the next three fields.
         disk_capacity_bytes: health.map(|health| health.disk_capacity_bytes),
@@ -195,7 +192,7 @@ pub fn storage_node(node: StorageNode) -> impl Serialize {
         id: node.record.id.0,
         addr: node.record.addr,
         state: node.record.state,
-        /// The release of its program. Null if the node is down or runs an earlier release.
+        /// The release of its program. Null if the node is down.
         version: node.version,
         domain: node.record.domain.to_string(),
         capacity_bytes: node.capacity_bytes,
@@ -227,10 +224,9 @@ fn client(listed: ListedClient) -> impl Serialize {
         version: info.version,
         age_seconds: info.age_seconds,
         unfinished_writes: info.unfinished_writes,
-        /// The id of the token in its certificate. Null if it has none, or if the leader runs an earlier release.
+        /// The id of the token in its certificate. Null if it has none.
         token: listed.token.map(|id| id.to_string()),
         token_name: listed.token_name,
-        /// Null if the client or the leader runs an earlier release.
         user: listed.user,
     }
 }

@@ -125,7 +125,7 @@ impl GrowingFleet {
     async fn check_retention(&mut self) -> bool {
         let report = self.fleet.health().await;
         let is_reported = report.warnings.iter().any(|warning| warning.starts_with("retention was cut short"));
-        let versions = report.findings.retained.expect("is known").versions;
+        let versions = report.findings.retained.versions;
         assert!(versions == self.versions || is_reported, "{versions} of {} versions are left", self.versions);
         is_reported
     }
