@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::meta::{
-    Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_HASHES, Heartbeat, HeartbeatReply, MetaOp, MetaQuery,
+    Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_0_7, Heartbeat, HeartbeatReply, MetaOp, MetaQuery,
     MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport,
     QueryReply, Watch, WatchAnswer,
 };
@@ -174,7 +174,7 @@ impl MetaService for FakeMeta {
         Ok(Vec::new())
     }
     fn format_level(&self) -> u32 {
-        FORMAT_LEVEL_HASHES
+        FORMAT_LEVEL_0_7
     }
 }
 

@@ -5,7 +5,7 @@ use crate::kv::Durability;
 use crate::kv::memory::MemoryKv;
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
-use torchfs_protocol::meta::{IfExists, Name, NewInode, NewKind, OriginRecord};
+use torchfs_protocol::meta::{IfExists, MetaQuery, Name, NewInode, NewKind, OriginRecord};
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::{ClientId, ClusterId, NodeUuid, RequestId};
 
