@@ -45,7 +45,7 @@ MOUNT_OPTIONS = """rw allow_other noallow_other exec noexec remount hard soft ti
     local_lock=none cache_dir=/cache cache_size=1G eviction=lru prefetch=none metrics=127.0.0.1:9100 user_id=0 group_id=0
     max_read=4096 blksize=4096 defaults auto noauto user nouser users owner group nofail _netdev dev nodev suid nosuid async
     dirsync atime noatime relatime norelatime strictatime nostrictatime diratime nodiratime lazytime nolazytime iversion
-    noiversion silent loud default_permissions passthrough nopassthrough awake noawake x-systemd.automount
+    noiversion silent loud default_permissions x-systemd.automount
     read_buffers=64M instance_credentials memory=512M cache_group=job group_size=1G group_listen=127.0.0.1:7300
     hide_snapshots restarts=0 nofill"""
 

@@ -125,11 +125,6 @@ const IGNORED: &[&str] = &[
     "silent",
     "loud",
     "default_permissions",
-    // Options of earlier releases, without effect.
-    "passthrough",
-    "nopassthrough",
-    "awake",
-    "noawake",
 ];
 
 impl FromStr for MountOption {
@@ -439,7 +434,7 @@ mod tests {
         assert_eq!((plain.patience(), patience("timeo=5")), (Duration::MAX, Duration::MAX));
         assert_eq!((patience("soft"), patience("soft,timeo=5")), (SOFT_TIMEOUT, Duration::from_secs(5)));
         assert_eq!((patience("soft,hard"), plain.unmount_patience()), (Duration::MAX, UNMOUNT_PATIENCE));
-        let words = "cache_size=25%,read_buffers=64M,eviction=lfu,prefetch=history,nopassthrough,noawake,local_lock=all,commit=30";
+        let words = "cache_size=25%,read_buffers=64M,eviction=lfu,prefetch=history,local_lock=all,commit=30";
         let (_, given) = mount(&["torchfs", "mount", "--eviction", "fifo", "-o", words, "/m"]).expect("parses");
         assert!(given.has_local_locks());
         assert_eq!((plain.commit_interval(), given.commit_interval()), (None, Some(Duration::from_secs(30))));

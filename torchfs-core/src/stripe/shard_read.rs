@@ -56,15 +56,7 @@ impl StripeIo {
         self.read_stored_range(stripe, index, at..at + 1).await.map(drop)
     }
 
-    /// Checks that the node of a shard has all of it: reads the whole shard, and verifies it.
-    ///
-    /// # Errors
-    /// As [`StripeIo::check_shard`].
-    pub async fn verify_shard(&self, stripe: &Stripe, index: u8) -> Result<()> {
-        self.read_stored_shard(stripe, index).await.map(drop)
-    }
-
-    /// [`StripeIo::verify_shard`] that returns the bytes.
+    /// Reads a whole shard from its node, and verifies it. It fails as [`StripeIo::check_shard`] does.
     pub(crate) async fn read_stored_shard(&self, stripe: &Stripe, index: u8) -> Result<Bytes> {
         self.read_stored_range(stripe, index, 0..shard_len(stripe, index)?).await
     }

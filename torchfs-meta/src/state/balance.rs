@@ -1,17 +1,15 @@
 //! [`BalancePlan`]: which shards to move so that all storage nodes are equally full, as far as the limits of the
 //! tolerance permit.
 
-use super::census::{StripeCensus, StripeTally};
+use super::census::StripeTally;
 use super::keys;
-use super::stripe_walk::{ALL_IDS, StripeSet};
-use super::tolerance::tolerance_table;
 use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
 use crate::tolerance::StripeLimits;
 use crate::topology::Topology;
 use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
-use torchfs_protocol::meta::{NodeRecord, NodeState, ShardMove};
+use torchfs_protocol::meta::{NodeState, ShardMove};
 use torchfs_protocol::{NodeId, Result};
 
 /// A cluster is balanced if the use of each node differs from its fair share by at most one part in this many.
@@ -36,31 +34,6 @@ pub(super) fn set_rebalancing(tx: &mut Tx<'_>, is_rebalancing: bool) -> TxResult
 /// If the store fails.
 pub fn is_rebalancing(view: &dyn KvRead) -> Result<bool> {
     Ok(Tx::new(view).get(&keys::rebalancing())?.unwrap_or(false))
-}
-
-/// Plans at most `limit` moves between nodes that are up, for these capacities in bytes. Reads the records of all
-/// stripes.
-///
-/// # Errors
-/// If the store fails.
-pub fn balance_plan(
-    view: &dyn KvRead,
-    nodes: &[NodeRecord],
-    capacities: &BTreeMap<NodeId, u64>,
-    limit: usize,
-) -> Result<BalancePlan> {
-    let mut census = StripeCensus::new(Topology::default());
-    census.update(view, Vec::new(), &Topology::default(), usize::MAX)?;
-    let mut topology = Topology::new(nodes);
-    topology.table = tolerance_table(view)?;
-    let mut balance = NodeBalance::of(topology, capacities, &census.tally);
-    let mut plan = BalancePlan { moves: Vec::new(), bytes: balance.surplus_bytes() };
-    StripeSet::All.visit(&Tx::new(view), ALL_IDS, |record| {
-        plan.moves
-            .extend(record.garbage_since.is_none().then(|| balance.take_move(&record.stripe, record.bad)).flatten());
-        plan.moves.len() < limit && plan.bytes > 0
-    })?;
-    Ok(plan)
 }
 
 /// How many bytes each node has too many or too few. Only nodes that are up count.
@@ -139,6 +112,7 @@ impl NodeBalance {
 mod tests {
     use super::*;
     use torchfs_protocol::NodeUuid;
+    use torchfs_protocol::meta::NodeRecord;
 
     /// Regression: each of the full nodes was close to the mean, so none gave up a shard.
     #[test]

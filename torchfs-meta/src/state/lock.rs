@@ -67,15 +67,7 @@ pub(super) fn clear(tx: &mut Tx<'_>, ino: InodeId) -> TxResult<()> {
     write(tx, ino, &before, &FileLocks::default())
 }
 
-/// Clients that hold or wait for locks, at most `limit`.
-///
-/// # Errors
-/// If the store fails.
-pub fn lock_holders(view: &dyn KvRead, limit: usize) -> Result<Vec<ClientId>> {
-    lock_holders_after(view, None, limit)
-}
-
-/// [`lock_holders`] with higher ids than a client.
+/// Clients that hold or wait for locks, with higher ids than `after`, at most `limit`.
 pub(crate) fn lock_holders_after(view: &dyn KvRead, after: Option<ClientId>, limit: usize) -> Result<Vec<ClientId>> {
     let mut from = after.map_or_else(|| vec![keys::CLIENT_LOCKS], |after| keys::end_of(&keys::locks_of_client(after)));
     let end = [keys::CLIENT_LOCKS + 1];

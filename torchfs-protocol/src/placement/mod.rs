@@ -10,7 +10,7 @@ pub use domain::FailureDomain;
 #[doc(hidden)]
 pub use domain::LEVELS;
 pub use least_loaded::LeastLoaded;
-pub use spread::{crowding, place_another, stable_hash};
+pub use spread::stable_hash;
 
 use crate::ids::NodeId;
 use std::fmt::Debug;

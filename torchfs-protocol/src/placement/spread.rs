@@ -4,7 +4,7 @@
 //! is its own domain. Nodes without a value at a level share one unnamed domain there.
 
 use super::domain::LEVELS;
-use super::{Candidate, FailureDomain, PlacementPolicy, Placing};
+use super::{Candidate, Placing};
 use crate::ids::NodeId;
 use std::collections::BTreeMap;
 
@@ -26,32 +26,6 @@ pub(super) fn choose(ranked: &[&Candidate], placing: &Placing) -> Vec<NodeId> {
     }
     chosen.extend(left.iter().map(|(node, _)| node.node));
     chosen
-}
-
-/// Chooses the node for one more shard of a stripe. `others` are the nodes of its other shards with their domains. The
-/// result is none of them, and shares a domain with as few of them as possible, widest level first. Between equal
-/// nodes, the policy decides.
-#[must_use]
-pub fn place_another(
-    policy: &dyn PlacementPolicy,
-    nodes: &[Candidate],
-    others: &[(NodeId, FailureDomain)],
-    placing: &Placing,
-) -> Option<NodeId> {
-    let domains: Vec<FailureDomain> = others.iter().map(|(_, domain)| domain.clone()).collect();
-    let crowding = |node: &NodeId| {
-        nodes.iter().find(|candidate| candidate.node == *node).map(|candidate| crowding(&candidate.domain, &domains))
-    };
-    let ranked = policy.place(nodes, placing).into_iter();
-    ranked.filter(|node| others.iter().all(|(other, _)| other != node)).min_by_key(crowding)
-}
-
-/// Returns how many of the `others` share a domain with `domain` at each level, widest first. Less is better.
-#[must_use]
-pub fn crowding(domain: &FailureDomain, others: &[FailureDomain]) -> Vec<usize> {
-    let is_shared =
-        |other: &&FailureDomain, depth: usize| LEVELS[..depth].iter().all(|level| domain.at(level) == other.at(level));
-    (1..=LEVELS.len()).map(|depth| others.iter().filter(|other| is_shared(other, depth)).count()).collect()
 }
 
 /// Returns each node with space, and the numbers of its domains, widest first.
