@@ -20,7 +20,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
 /// A stopping agent gives up its open uploads after this time.
 pub(crate) const UPLOADS_DEADLINE: Duration = Duration::from_secs(600);
 
-/// What an agent says about itself.
+/// What an agent says about itself. Fields have defaults, so that `torchfs agent stop` stops an agent of any release.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AgentInfo {
@@ -36,13 +36,13 @@ pub struct AgentInfo {
     pub metadata_addrs: Vec<String>,
     /// The directory of its cache.
     pub cache_dir: Option<String>,
-    /// A random text that no other agent has, whatever its process id. Empty for agents of earlier releases.
+    /// A random text that no other agent has, whatever its process id.
     #[serde(default)]
     pub instance: String,
     /// The settings with which it was started, by the names of their environment variables.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
-    /// What it can do beyond the first requests of its protocol. Empty before release 0.5.
+    /// What it can do beyond the first requests of its protocol.
     #[serde(default)]
     pub capabilities: Vec<String>,
 }

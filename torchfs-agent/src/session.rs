@@ -296,7 +296,7 @@ async fn execute(peer: &AgentPeer, request: AgentRequest, payload: Bytes) -> Req
         AgentOp::Orders => return Ok(orders::orders(agent)),
         AgentOp::Stats => return Ok(orders::stats(agent)),
         AgentOp::Stop => return Ok(stopping::answer(agent)),
-        // `answer` executes the other known requests. Released Python packages recognise this message.
+        // `answer` executes the other known requests.
         _ => {
             let message = format!("the agent of torchfs {} does not know this `op`", agent.info.version);
             return Err(RequestError::new(Errno::OPNOTSUPP, message));

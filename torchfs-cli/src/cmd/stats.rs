@@ -140,7 +140,7 @@ fn show(out: &mut impl Write, owner: &CacheOwner, report: &MountReport, as_json:
         report.cache_disk.iter().try_for_each(|disk| write_disk(out, disk))?;
         report.restarts.iter().try_for_each(|restarts| write_restarts(out, restarts))?;
         report.memory.iter().try_for_each(|memory| write_memory(out, memory))?;
-        write_origin(out, report.origin.unwrap_or_default())?;
+        write_origin(out, report.origin)?;
         write_queue(out, &report.write_back.clone().unwrap_or_default())?;
     }
     Ok(out.flush()?)
@@ -174,7 +174,7 @@ fn write_text(
     out: &mut impl Write,
     owner: &CacheOwner,
     stats: &MountStats,
-    traffic: Option<TrafficStats>,
+    traffic: TrafficStats,
     group: Option<&CacheGroupStats>,
     awaited_holder: Option<&OutageStats>,
 ) -> io::Result<()> {
@@ -205,9 +205,7 @@ fn write_text(
     if let Some(group) = group {
         write_group(out, group)?;
     }
-    if let Some(traffic) = traffic {
-        write_traffic(out, owner, &traffic)?;
-    }
+    write_traffic(out, owner, &traffic)?;
     writeln!(out)?;
     let asked = &stats.requests;
     let latencies = [
@@ -221,10 +219,10 @@ fn write_text(
 }
 
 /// Where the bytes came from. In a group, those from storage are all that this machine has received, also as an owner.
-fn sources_text(cache: &CacheStats, traffic: Option<TrafficStats>, group: Option<&CacheGroupStats>) -> String {
+fn sources_text(cache: &CacheStats, traffic: TrafficStats, group: Option<&CacheGroupStats>) -> String {
     let cached = size_text(cache.cache_bytes);
-    match group.zip(traffic) {
-        Some((group, traffic)) => {
+    match group {
+        Some(group) => {
             let (shared, stored) = (size_text(group.read_bytes), size_text(traffic.received_bytes));
             format!(
                 "{cached} from the cache, {shared} from the group, {stored} from storage (including fetches as owner node)"
@@ -463,7 +461,7 @@ async fn watch(owner: &CacheOwner, mut before: MountReport, interval: Duration, 
 
 /// Writes a line of `--watch`: the rates between two reports.
 fn write_change(out: &mut impl Write, before: &MountReport, now: &MountReport, seconds: f64) -> io::Result<()> {
-    let traffic = now.traffic.zip(before.traffic).map(|(now, before)| now.since(&before));
+    let traffic = now.traffic.since(&before.traffic);
     let (before, now) = (&before.stats, &now.stats);
     let grown = |of: fn(&MountStats) -> u64| of(now).saturating_sub(of(before));
     let per_second = |count: u64| (count as f64 / seconds).round() as u64;
@@ -476,8 +474,8 @@ fn write_change(out: &mut impl Write, before: &MountReport, now: &MountReport, s
         count_text(rate(|stats| stats.requests.metadata_reads.requests + stats.requests.metadata_writes.requests)),
         count_text(rate(|stats| stats.requests.storage_reads.requests + stats.requests.storage_writes.requests)),
         now.requests.in_flight.to_string(),
-        traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.received_bytes))),
-        traffic.map_or("-".to_owned(), |traffic| size_text(per_second(traffic.used_bytes))),
+        size_text(per_second(traffic.received_bytes)),
+        size_text(per_second(traffic.used_bytes)),
     ];
     write_cells(out, cells)
 }
@@ -514,7 +512,8 @@ mod tests {
 
     fn shown(stats: &MountStats) -> String {
         let mut out = Vec::new();
-        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, None, None, None).expect("writes to memory");
+        write_text(&mut out, &CacheOwner::Mount("/mnt".into()), stats, TrafficStats::default(), None, None)
+            .expect("writes to memory");
         String::from_utf8(out).expect("text")
     }
 

@@ -64,11 +64,11 @@ pub struct MountReport {
     pub stats: MountStats,
     /// The epochs of `stats`, with the names of their orders.
     pub epochs: Vec<EpochRow>,
-    /// The cost of reads on the network. `None` from a mount of an earlier release.
-    pub traffic: Option<TrafficStats>,
-    /// What was fetched from the origins of lazy imports. `None` from a mount of an earlier release.
-    pub origin: Option<OriginStats>,
-    /// The write-back queue. `None` from a read-only mount, or one of an earlier release.
+    /// The cost of reads on the network.
+    pub traffic: TrafficStats,
+    /// What was fetched from the origins of lazy imports.
+    pub origin: OriginStats,
+    /// The write-back queue. `None` from a read-only mount.
     pub write_back: Option<WriteBackStats>,
     /// The client whose write-back queue operations wait for, if there is one.
     pub awaited_holder: Option<OutageStats>,
@@ -78,7 +78,7 @@ pub struct MountReport {
     pub cache_group: Option<CacheGroupStats>,
     /// The restarts of the mount's server. `None` if nothing would restart it.
     pub restarts: Option<RestartStats>,
-    /// The failures of the cache's disk. `None` without a cache, or from an earlier release.
+    /// The failures of the cache's disk. `None` without a cache.
     pub cache_disk: Option<CacheDiskStats>,
 }
 
@@ -114,15 +114,14 @@ impl MountReport {
             small_files_written: LatencyStats::default(),
             waits: client.outage().map(OutageStats::from),
         };
-        let (traffic, origin) = (Some(client.traffic()), Some(client.origin_stats()));
         let awaited_holder = client.awaited_holder().map(|(part, time)| OutageStats { part, seconds: time.as_secs() });
         let (write_back, memory) = (client.write_back_stats(), client.memory().stats());
         let (cache_group, cache_disk) = (client.cache_group_stats(), client.cache_disk_stats());
         MountReport {
             stats,
             epochs,
-            traffic,
-            origin,
+            traffic: client.traffic(),
+            origin: client.origin_stats(),
             write_back,
             awaited_holder,
             memory,
@@ -162,7 +161,7 @@ impl<'de> Deserialize<'de> for MountReport {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let fields = Value::deserialize(input)?;
         let stats = MountStats::deserialize(&fields).map_err(de::Error::custom)?;
-        let epochs: Option<_> = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
+        let epochs = Deserialize::deserialize(&fields["epochs"]).map_err(de::Error::custom)?;
         let traffic = Deserialize::deserialize(&fields["traffic"]).map_err(de::Error::custom)?;
         let origin = Deserialize::deserialize(&fields["origin"]).map_err(de::Error::custom)?;
         let write_back = Deserialize::deserialize(&fields["write_back"]).map_err(de::Error::custom)?;
@@ -171,7 +170,6 @@ impl<'de> Deserialize<'de> for MountReport {
         let cache_group = Deserialize::deserialize(&fields["cache_group"]).map_err(de::Error::custom)?;
         let cache_disk = Deserialize::deserialize(&fields["cache_disk"]).map_err(de::Error::custom)?;
         let restarts = Deserialize::deserialize(&fields["restarts"]).map_err(de::Error::custom)?;
-        let epochs = epochs.unwrap_or_default();
         Ok(MountReport {
             stats,
             epochs,

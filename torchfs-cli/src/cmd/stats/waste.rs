@@ -11,7 +11,7 @@ pub fn of_report(report: &MountReport) -> Option<String> {
     let waste = if !report.epochs.is_empty() {
         TrafficWaste::of_epochs(&report.epochs)
     } else if report.stats.cache.as_ref().is_none_or(|cache| cache.used_bytes == 0) && report.cache_group.is_none() {
-        TrafficWaste::of_total(report.traffic?, report.stats.requests.storage_reads.requests)
+        TrafficWaste::of_total(report.traffic, report.stats.requests.storage_reads.requests)
     } else {
         // This is the traffic of warming, or of the group.
         None
