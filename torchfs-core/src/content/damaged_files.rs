@@ -27,14 +27,14 @@ const IMPORT_REMEDY: &str = "earlier reads may have returned damaged bytes, and 
 #[derive(Debug)]
 pub(crate) struct DamagedFiles {
     /// It only grows, because a forgotten version would be served from the cache. Each entry takes a large download.
-    found: watch::Sender<Vec<DamagedFile>>,
+    found: watch::Sender<Vec<DamagedVersion>>,
     /// Spares each read the lock of `found`.
     has_any: AtomicBool,
     marks: Option<Arc<DamageMarks>>,
 }
 
 #[derive(Debug)]
-struct DamagedFile {
+struct DamagedVersion {
     key: FileKey,
     /// `None` if another process has found the mismatch.
     object: Option<OriginObject>,
@@ -53,11 +53,11 @@ impl DamagedFiles {
 
     /// Also fails for a later version, unless an import has given the file another object since.
     pub(super) fn check_fetch(&self, key: FileKey, object: Option<&OriginObject>) -> Result<()> {
-        let has_object = |file: &DamagedFile| object.is_some() && file.object.as_ref() == object;
+        let has_object = |file: &DamagedVersion| object.is_some() && file.object.as_ref() == object;
         self.refuse_if(|file| file.key == key || (file.key.ino == key.ino && has_object(file)))
     }
 
-    fn refuse_if(&self, is_match: impl Fn(&DamagedFile) -> bool) -> Result<()> {
+    fn refuse_if(&self, is_match: impl Fn(&DamagedVersion) -> bool) -> Result<()> {
         if !self.has_any.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl DamagedFiles {
     ) -> Error {
         let record = |remedy| {
             let error = hinted(mismatch.clone(), remedy);
-            self.record(DamagedFile { key, object: Some(object.clone()), error: error.clone() });
+            self.record(DamagedVersion { key, object: Some(object.clone()), error: error.clone() });
             error
         };
         record(RESTART_REMEDY);
@@ -101,20 +101,20 @@ impl DamagedFiles {
         for key in keys.into_iter().filter(|key| self.check(*key).is_ok()) {
             let message = "checksum mismatch: another process of this cache has received damaged bytes of the file";
             let error = hinted(Error::new(ErrorKind::Corrupt, message), RESTART_REMEDY);
-            self.record(DamagedFile { key, object: None, error });
+            self.record(DamagedVersion { key, object: None, error });
         }
     }
 
     /// The inode of each damaged version, past and future, once its reads fail.
     pub fn inodes(&self) -> BoxStream<'static, InodeId> {
-        let next = |(mut found, index): (watch::Receiver<Vec<DamagedFile>>, usize)| async move {
+        let next = |(mut found, index): (watch::Receiver<Vec<DamagedVersion>>, usize)| async move {
             let ino = found.wait_for(|files| files.len() > index).await.ok()?[index].key.ino;
             Some((ino, (found, index + 1)))
         };
         stream::unfold((self.found.subscribe(), 0), next).boxed()
     }
 
-    fn record(&self, file: DamagedFile) {
+    fn record(&self, file: DamagedVersion) {
         self.has_any.store(true, Ordering::Release);
         self.found.send_modify(|files| match files.iter_mut().find(|known| known.key == file.key) {
             Some(known) => *known = file,
