@@ -180,7 +180,7 @@ Example:
   torchfs tls --rotate-authority      after its key has leaked; the steps are in
                                       docs/operations/security.md
 
-Clusters created by earlier releases accept connections without TLS, so that old nodes and clients can still connect. \
+A cluster that got TLS after its creation still accepts connections without it. \
 End that when `torchfs status` lists no machine without TLS.")]
 #[command(group = clap::ArgGroup::new("change").args(["require", "allow_plain", "rotate_authority", "finish_rotation"]))]
 pub struct TlsArgs {

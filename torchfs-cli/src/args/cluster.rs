@@ -229,8 +229,8 @@ Storage nodes verify each shard every four weeks without this command. --now ver
 at the rate that `torchfs store --background-rate` sets. Damaged shards are restored at once. The pass ends early if the \
 node is restarted.
 
-The parity of a stripe is checked only if all its nodes are up and have release 0.7. The logs of the nodes count the \
-other stripes, and the column `bad` does not.")]
+The parity of a stripe is checked only if all its nodes are up. The logs of the nodes count the other stripes, \
+and the column `bad` does not.")]
 pub struct ScrubArgs {
     /// Start to verify all shards now, and return
     #[arg(long, conflicts_with = "status")]
