@@ -7,8 +7,8 @@
 //!    snapshot, [`frozen`](super::frozen) reads them from its index instead.
 //! 2. The entries are resolved against a table. They are paths ([`epochs`]), positions in a listing ([`indices`]), or
 //!    byte ranges ([`ranges`]).
-//! 3. [`routing`] chooses a prefetcher. [`records`](super::records) keeps a window of small samples in memory, just ahead
-//!    of the reader. Large or repeated files go to the disk cache, as a *catalog*. There, the policies of
+//! 3. [`routing`] chooses a prefetcher. [`records`](super::records) keeps a window of small samples in memory, just
+//!    ahead of the reader. Large or repeated files go to the disk cache, as a *catalog*. There, the policies of
 //!    [`crate::policy`] decide what to fetch and evict, and [`cluster_source`] supplies the bytes.
 //!
 //! [`warm`] and [`pins`] fill the disk cache from a catalog too, without a reader. docs/internals/cache.md has the
