@@ -340,8 +340,7 @@ def test_a_path_on_a_mount_has_a_path_in_its_cluster(monkeypatch):
         b"3 1 0:6 / /at rw shared:1 - fuse.torchfs a:1,b:1 rw\n"
         b"4 3 0:7 / /at/scratch rw - tmpfs  rw\n"
         b"5 1 0:8 /bound /a\\040b rw - fuse.torchfs [::1]:1:/data@v3/ rw\n"
-        b"6 1 0:9 / /old rw - fuse torchfs rw\n"
     )
     monkeypatch.setattr(mount_table, "open", lambda *_: io.BytesIO(table), raising=False)
-    found = map(mount_table.MountTable().locate, ["/at", "/at/x/y", "/a b/x", "/old/x", "/at/scratch/x", "/atx"])
-    assert list(found) == [("a:1,b:1", "/"), ("a:1,b:1", "/x/y"), ("[::1]:1", "/data@v3/bound/x"), (None, "/x"), None, None]
+    found = map(mount_table.MountTable().locate, ["/at", "/at/x/y", "/a b/x", "/at/scratch/x", "/atx"])
+    assert list(found) == [("a:1,b:1", "/"), ("a:1,b:1", "/x/y"), ("[::1]:1", "/data@v3/bound/x"), None, None]

@@ -41,7 +41,7 @@ class Snapshot:
     def __init__(self, agent: Agent, description: Header) -> None:
         self._agent = agent
         self._digest: str | None = description["digest"]
-        self._state_ids: tuple[str, ...] = tuple(description["state_ids"])
+        self._state_ids: tuple[str, ...] = tuple(description.get("state_ids", ()))
         self.id: str = description["id"]
         self.url = url_of(description["path"])
         self.created = datetime.fromtimestamp(description["created_ns"] / 1e9, UTC)
