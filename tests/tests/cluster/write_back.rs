@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 use torchfs_tests::{
-    Cluster, ClusterOptions, CommandOutput, Mount, NumberedWriter, SmallDisk, assert_same_tree, exit, fuse_or_skip,
-    numbered_prefix, run, small_mounted_or_skip, wait_until, write_small_files,
+    Cluster, CommandOutput, Mount, NumberedWriter, SmallDisk, assert_same_tree, exit, fuse_or_skip, numbered_prefix,
+    run, small_mounted_or_skip, wait_until, write_small_files,
 };
 
 /// The storage nodes of a small cluster.
