@@ -20,7 +20,7 @@ use torchfs_protocol::{ErrorKind, InodeId};
 /// Maximum number of indexes of one snapshot that are for one token each.
 const SCOPED_INDEXES_MAX: usize = 8;
 
-/// An index stays this long after its renewal, because readers before release 0.6 fail when theirs is deleted.
+/// An index stays this long after its renewal, for the readers that still use it.
 const RENEWED_INDEX_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
