@@ -134,8 +134,6 @@ async fn create(peer: &AgentPeer, request: AgentRequest, own_build: &OnceLock<u6
     };
     let index_warning = json!(match indexed {
         Ok(report) => report.as_ref().and_then(skipped_archives),
-        // A cluster that is not upgraded yet has no indexes.
-        Err(error) if error.kind() == ErrorKind::Unsupported => None,
         Err(error) => Some(format!("the snapshot is made, but its index is not: {error}")),
     });
     let links = links_out_of(&peer.client, &snapshot.path).await;

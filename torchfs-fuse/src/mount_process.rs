@@ -17,7 +17,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// The process that has this id in its own pid namespace. Mounts of earlier releases name no namespace.
+    /// The process that has this id in its own pid namespace. Without a namespace, it is the id in ours.
     pub fn find(own_pid: u32, namespace: Option<&Path>) -> Option<Process> {
         let Some(namespace) = namespace else { return Process::at(own_pid) };
         process_ids().filter_map(Process::at).find(|&Process { pid, .. }| {

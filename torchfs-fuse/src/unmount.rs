@@ -377,7 +377,7 @@ pub fn keeper_address(mountpoint: &Path) -> Result<(String, String)> {
         MountStatus::Served(MountServer { pid: None, .. }) => (ErrorKind::PermissionDenied, "belongs to another user"),
         MountStatus::Served(_) => (
             ErrorKind::Unsupported,
-            "has no keeper: it is of an earlier release or another command, has `-o restarts=0`, or its log says why",
+            "has no keeper: it is of another command, has `-o restarts=0`, or its log says why",
         ),
         MountStatus::Hung => (ErrorKind::Unavailable, "does not respond"),
         MountStatus::Dead => (ErrorKind::Io, "was killed: mount it again"),

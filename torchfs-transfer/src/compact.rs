@@ -136,14 +136,11 @@ pub(crate) async fn compact_directory(
         check_moves_allowed(client, root).await?;
     }
     let mut compactor = Compactor::new(client, options, progress);
-    // A client with a scope learns only its own token.
-    let directories: Vec<_> = client.meta().token_descriptions().await?.into_values().flat_map(|it| it.scope).collect();
-    compactor.scopes = match client.meta().scope_directories().await {
-        Err(error) if error.kind() == ErrorKind::Unsupported => directories.iter().map(|it| it.ino).collect(),
-        all => all?.into_iter().collect(),
-    };
+    compactor.scopes = client.meta().scope_directories().await?.into_iter().collect();
     if client.is_scoped() {
-        compactor.read_only = directories.iter().filter(|it| !it.is_writable).map(|it| it.ino).collect();
+        // A client with a scope learns only its own token.
+        let directories = client.meta().token_descriptions().await?.into_values().flat_map(|it| it.scope);
+        compactor.read_only = directories.filter(|it| !it.is_writable).map(|it| it.ino).collect();
     }
     if root.is_frozen() {
         compactor.note_snapshot(root.ino, path.clone()).await?;
@@ -159,7 +156,7 @@ pub(crate) async fn compact_directory(
 /// Probes a directory with an operation that changes nothing.
 ///
 /// # Errors
-/// If the format level is too low for compaction, or if the client may not change the directory.
+/// If the client may not change the directory.
 pub(crate) async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
     let probe =
         MetaOp::MoveExtents { ino: directory.ino, version: directory.version, change: ContentChange::nothing() };

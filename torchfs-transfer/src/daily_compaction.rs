@@ -97,11 +97,7 @@ async fn compact_changes(client: &Client, top: (&Attr, RemotePath), now: Timesta
     let directory = top.0.ino;
     let walk = async |only| compact_directory(client, top, only, options, &Progress::default()).await;
     let meta = client.meta();
-    let (staged, overview) = match futures::try_join!(meta.staged_below(directory), meta.overview()) {
-        // Below format level 13, only a walk finds unfinished work.
-        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(walk(None).await?.report),
-        answers => answers?,
-    };
+    let (staged, overview) = futures::try_join!(meta.staged_below(directory), meta.overview())?;
     let staged = staged.map(HashSet::from_iter);
     let present = LatestWalk {
         wasted_bytes: overview.compactable_bytes,

@@ -50,8 +50,7 @@ const COPIES_MAX: usize = 2;
 ///
 /// # Errors
 /// As [`sync_from_objects`](crate::sync_from_objects). `PermissionDenied` unless the client is an administrator, or
-/// the URL or a prefix above it is an origin already. `Unsupported` for URLs with secrets, and until all metadata
-/// nodes are upgraded.
+/// the URL or a prefix above it is an origin already. `Unsupported` for URLs with secrets.
 pub async fn import_lazy(
     client: &Client,
     source: &ObjectSource,

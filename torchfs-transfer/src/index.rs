@@ -28,7 +28,6 @@ const LARGE_ARCHIVE_BYTES: u64 = 1 << 30;
 /// # Errors
 /// - `NotFound`; `InvalidInput` if the path is no snapshot, or only a part of one
 /// - `PermissionDenied` unless the client may write its source; `NoSpace` for the cluster and for a limit on snapshots
-/// - `Unsupported` below format level 10
 pub async fn index_snapshot(client: &Client, path: impl AsRef<[u8]>, progress: Arc<Progress>) -> Result<IndexReport> {
     let path = RemotePath::new(path.as_ref());
     client.build_index(&path, None, progress, |_| true).await.map(Option::unwrap_or_default).context(|| &path)

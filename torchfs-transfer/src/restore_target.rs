@@ -33,21 +33,16 @@ pub fn choose_restore_target<'a>(
     Box::pin(async move {
         let live = live_path(client, snapshot).await?.ok_or_else(|| in_no_snapshot(snapshot))?;
         let path = client.real_path(to.unwrap_or(&live)).await?;
-        let (is_source, verdict) = match is_source(client, snapshot, &path).await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                (false, "the cluster cannot name the source of a snapshot until all metadata nodes are upgraded")
-            }
-            known => (known?, "is not the source of the snapshot"),
-        };
+        let is_source = is_source(client, snapshot, &path).await?;
         // The size of a directory is the number of its entries.
         let there = client.stat(path.bytes()).await.if_found()?;
         let has_entries = there.is_some_and(|there| there.kind == FileKind::Directory && there.size > 0);
         let refusal = match () {
             () if is_source => None,
             () if to.is_none() && path.bytes() != live.bytes() => {
-                Some(format!("is reached from {live} by a symbolic link, and {verdict}"))
+                Some(format!("is reached from {live} by a symbolic link, and is not the source of the snapshot"))
             }
-            () => has_entries.then(|| format!("is not empty, and {verdict}")),
+            () => has_entries.then(|| "is not empty, and is not the source of the snapshot".to_owned()),
         };
         Ok(RestoreTarget { path, refusal, is_source })
     })

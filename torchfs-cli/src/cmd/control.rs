@@ -86,8 +86,9 @@ fn open_control_file(mountpoint: &Path) -> CommandResult<File> {
             CommandError::new(Exit::Permission, format!("{shown} is mounted read-only and accepts no requests"))
                 .hint("mount it with `-o ro` from the start: only `remount,ro` has this limit")
         }
-        io::ErrorKind::NotFound => CommandError::new(Exit::WrongPeer, format!("{shown} accepts no requests"))
-            .hint("use the mountpoint itself; mounts of older releases do not support this"),
+        io::ErrorKind::NotFound => {
+            CommandError::new(Exit::WrongPeer, format!("{shown} accepts no requests")).hint("use the mountpoint itself")
+        }
         _ => mount_error(mountpoint, &format!("open the control file of {shown}"), error),
     })
 }

@@ -53,8 +53,7 @@ async fn run_upkeep(recorder: PrometheusHandle) {
 
 async fn answer(recorder: PrometheusHandle, uri: Uri) -> Response<String> {
     match uri.path() {
-        // Release 0.2 answered `/health` so, and all other paths with the metrics.
-        "/live" | "/health" => http::text(StatusCode::OK, "OK"),
+        "/live" => http::text(StatusCode::OK, "OK"),
         "/ready" => readiness(),
         _ => match tokio::task::spawn_blocking(move || recorder.render()).await {
             Ok(page) => {

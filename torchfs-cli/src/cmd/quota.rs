@@ -64,9 +64,7 @@ async fn set(
 ) -> CommandResult<InodeId> {
     let ino = client.stat(path.bytes()).await?.ino;
     let usage = before.iter().find(|usage| usage.ino == ino);
-    // A cluster that is not upgraded yet has no such limit to lift.
-    let has_snapshot_limit = usage.and_then(|usage| usage.snapshots?.limit).is_some();
-    if let Some(QuotaLimit(limit)) = snapshot_bytes.filter(|new| new.0.is_some() || has_snapshot_limit) {
+    if let Some(QuotaLimit(limit)) = snapshot_bytes {
         client.set_snapshot_quota(path.bytes(), limit).await?;
     }
     let old = usage.map(|usage| usage.quota).unwrap_or_default();

@@ -3,7 +3,7 @@
 use crate::args::RemotePath;
 use crate::output::{counted, printable};
 use torchfs_core::meta::{SnapshotInfo, SnapshotState};
-use torchfs_core::{Client, ErrorKind, Result};
+use torchfs_core::{Client, Result};
 use torchfs_transfer::snapshot_paths::part_below;
 
 /// Says once that a copy of these directories has left out snapshots, if it has. The copy is complete, so a failure of
@@ -16,8 +16,6 @@ pub async fn note_snapshots_left_out(client: &Client, sources: &[RemotePath]) {
             let more = if all.len() > 1 { ", ..." } else { "" };
             note!("{count} skipped ({first}{more}); a snapshot is copied only if it is given as a source");
         }
-        // Until its upgrade, a cluster has none.
-        Err(error) if error.kind() == ErrorKind::Unsupported => {}
         Err(error) => tracing::warn!(%error, "cannot determine whether the copy skipped snapshots"),
     }
 }

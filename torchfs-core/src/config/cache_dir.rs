@@ -36,7 +36,7 @@ pub fn bucket_dir(cache_dir: &Path, mountpoint: &Path) -> PathBuf {
     let name = directory_name(mountpoint);
     // A default cache directory has that name already.
     let suffix = if cache_dir.ends_with(&name) { "" } else { &name };
-    // Earlier releases would refuse a new name in the cache directory itself.
+    // Release 0.7 refuses an unknown name in the cache directory itself.
     cache_dir.join("mounts").join(format!("bucket{suffix}"))
 }
 

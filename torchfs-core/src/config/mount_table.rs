@@ -10,9 +10,6 @@ use std::path::{Path, PathBuf};
 /// File system type of TorchFS mounts.
 const TYPE: &str = "fuse.torchfs";
 
-/// File system type and source of mounts that earlier releases made as root.
-const OLD_TYPE_AND_SOURCE: (&str, &[u8]) = ("fuse", b"torchfs");
-
 /// A line of proc_pid_mountinfo(5).
 #[derive(Debug, PartialEq, Eq)]
 pub struct MountInfo {
@@ -45,7 +42,7 @@ impl MountInfo {
 
     /// Whether it is a mount of TorchFS.
     pub fn is_torchfs(&self) -> bool {
-        self.kind == TYPE || (self.kind.as_str(), self.source.as_slice()) == OLD_TYPE_AND_SOURCE
+        self.kind == TYPE
     }
 
     fn bucket_url(&self) -> Option<String> {
@@ -228,8 +225,8 @@ mod tests {
         let found = mount(line);
         assert_eq!((found.point.as_path(), found.device.as_str()), (Path::new(r"/mnt/a b\c"), "98:0"));
         assert!(found.is_torchfs() && found.has_option("noatime") && !found.has_option("ro"));
-        let line = b"36 35 0:45 / /mnt rw,noatime - fuse torchfs rw,user_id=0";
-        assert!(mount(line).is_torchfs(), "of an earlier release, no optional fields");
+        let line = b"36 35 0:45 / /mnt rw,noatime - fuse.torchfs torchfs rw,user_id=0";
+        assert!(mount(line).is_torchfs(), "no optional fields");
         assert!(!mount(b"36 35 98:0 / / rw,noatime - ext4 /dev/vda rw").is_torchfs());
         assert!(MountInfo::parse(b"").is_none());
     }

@@ -49,7 +49,7 @@ impl ObjectHeaders {
         let (first, headers) = ObjectHeaders::decode(attribute, key);
         let size = attr.size.to_string();
         let is_current = match first.split(' ').collect::<Vec<_>>()[..] {
-            // Below format level 11, it outlasts a commit of a mount.
+            // It has outlasted the commits of mounts from before format level 11.
             ["2", bytes] => bytes == size,
             // Release 0.4 left outdated ones in place. Copies and files in snapshots have lost their version.
             ["1", version, time, bytes] => {

@@ -80,8 +80,6 @@ pub struct Namespace {
     watcher: Arc<Watcher>,
     /// The write-back queue, once the client allows it.
     queue: Arc<OnceLock<Weak<dyn ChangeAcceptor>>>,
-    /// Set once the cluster is known to publish.
-    publishes: Arc<OnceLock<()>>,
     indexed: Arc<indexed::IndexedTrees>,
     /// Ends the watcher's task with the last clone.
     _task: Arc<DropGuard>,
@@ -93,13 +91,7 @@ impl Namespace {
         let deadline = patience.limit().unwrap_or(META_DEADLINE);
         let session = MetaSession::with_identity(store, deadline, identity);
         let (watcher, task) = Watcher::start(session, deadline, patience);
-        Namespace {
-            watcher,
-            queue: Arc::default(),
-            publishes: Arc::default(),
-            indexed: Arc::default(),
-            _task: Arc::new(task),
-        }
+        Namespace { watcher, queue: Arc::default(), indexed: Arc::default(), _task: Arc::new(task) }
     }
 
     pub(crate) fn session(&self) -> &MetaSession {

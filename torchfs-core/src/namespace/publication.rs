@@ -1,18 +1,11 @@
-//! Sends the operations that give a name a whole new content, in the form that the cluster's format level has.
-//!
-//! Below level 11, a file is overwritten in place, and gets its attributes afterwards.
+//! Sends the operations that give a name a whole new content.
 
 use super::Namespace;
-use crate::error::{Error, ErrorKind, IfFound, Result};
-use crate::ids::{InodeId, Version};
+use crate::error::{Error, ErrorKind, Result};
 use crate::meta::publish::{
-    ExpectedEntry, FilePublication, PublishOp, PublishedContent, RECEIPT_ATTRIBUTE, REVERTED_ATTRIBUTE, STAGING_PREFIX,
-    is_content_attribute,
+    ExpectedEntry, FilePublication, PublishOp, PublishedContent, REVERTED_ATTRIBUTE, STAGING_PREFIX,
 };
-use crate::meta::{
-    AddedOp, Attr, ContentChange, FORMAT_LEVEL_0_5, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrMode,
-    XattrName,
-};
+use crate::meta::{AddedOp, Attr, ContentChange, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrName};
 use futures::future::BoxFuture;
 
 /// How much of its target's name a staging name has.
@@ -66,23 +59,6 @@ pub fn as_publication(op: &MetaOp) -> Option<Box<FilePublication>> {
     }))
 }
 
-/// The operation of earlier levels that commits the content of a publication.
-fn in_place(file: &FilePublication) -> MetaOp {
-    let FilePublication { parent, name, inode, content, expected, .. } = file.clone();
-    let if_exists = if expected == ExpectedEntry::Nothing { IfExists::Fail } else { IfExists::Replace };
-    match (content, expected) {
-        (PublishedContent::Stored(change), ExpectedEntry::Version(ino, version)) => {
-            MetaOp::CommitIfVersion { ino, version, change: ContentChange { keep_bytes: Some(0), ..change } }
-        }
-        (PublishedContent::Stored(change), _) => {
-            MetaOp::Create { parent, name, inode, if_exists, content: Some(change) }
-        }
-        (PublishedContent::Lazy(object), _) => {
-            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr: None }.into()
-        }
-    }
-}
-
 fn publication_in(op: &MetaOp) -> Option<&FilePublication> {
     if let Some(PublishOp::File(file)) = op.publishing() { Some(file) } else { None }
 }
@@ -95,16 +71,6 @@ fn publishes(op: &MetaOp) -> bool {
 
 #[doc(hidden)]
 impl Namespace {
-    /// Whether the cluster has [`PublishOp`].
-    pub fn can_publish(&self) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(async move {
-            if self.publishes.get().is_none() && self.format_level().await? >= FORMAT_LEVEL_0_5 {
-                self.publishes.get_or_init(|| ());
-            }
-            Ok(self.publishes.get().is_some())
-        })
-    }
-
     /// [`Namespace::apply_for_attr`], but readers of a file that the operation replaces keep their version.
     pub fn publish(&self, op: MetaOp) -> BoxFuture<'_, Result<Attr>> {
         Box::pin(async move {
@@ -121,8 +87,6 @@ impl Namespace {
         Box::pin(async move {
             if !ops.iter().any(publishes) {
                 return self.batch(ops).await;
-            } else if !self.can_publish().await? {
-                return Box::pin(self.publish_in_place(&ops)).await;
             }
             for op in ops.iter_mut().filter(|op| publishes(op)) {
                 as_publication(op).into_iter().for_each(|file| *op = PublishOp::File(file).into());
@@ -142,64 +106,5 @@ impl Namespace {
     /// A single operation may share a request with those of other callers.
     async fn send_together(&self, mut ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
         if ops.len() == 1 { Ok(vec![self.apply(ops.remove(0)).await]) } else { self.batch(ops).await }
-    }
-
-    async fn publish_in_place(&self, ops: &[MetaOp]) -> Result<Vec<Result<OpReply>>> {
-        for receipt in ops.iter().filter_map(publication_in).flat_map(|file| &file.receipt).collect::<Vec<_>>() {
-            if self.xattrs(receipt.directory).await?.contains(&XattrName::new(RECEIPT_ATTRIBUTE)?) {
-                return Err(Error::new(ErrorKind::Exists, "the directory has a receipt"));
-            }
-        }
-        let commits = ops.iter().map(|op| publication_in(op).map_or_else(|| op.clone(), in_place)).collect();
-        let mut replies = self.send_together(commits).await?;
-        for (op, reply) in ops.iter().zip(&mut replies) {
-            let file = publication_in(op);
-            if let Some(ExpectedEntry::Version(ino, version)) = file.map(|file| file.expected) {
-                self.explain_condition(ino, version, reply).await?;
-            }
-            if let Some(attr) = reply.as_ref().ok().and_then(OpReply::attr).filter(|_| publishes(op)) {
-                // The file may be deleted already.
-                self.describe(attr, file).await.if_found()?;
-            }
-        }
-        Ok(replies)
-    }
-
-    /// Gives a conditional commit the errors of a publication. Its `Stale` may also say that stripes are gone.
-    async fn explain_condition(&self, ino: InodeId, version: Version, reply: &Result<OpReply>) -> Result<()> {
-        let expected = ExpectedEntry::Version(ino, version);
-        match reply {
-            Ok(OpReply::Attr(attr)) if attr.nlink == 0 => expected.check(None),
-            Err(error) if error.kind() == ErrorKind::Stale => {
-                self.forget(ino);
-                expected.check(Some(&self.attr(ino).await?))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Replaces the attributes of a file's old content, and sets the receipt.
-    async fn describe(&self, attr: &Attr, file: Option<&FilePublication>) -> Result<()> {
-        let (ino, mode) = (attr.ino, XattrMode::Either);
-        let old = if attr.xattr_bytes > 0 && attr.version.0 > 1 { self.xattrs(ino).await? } else { Vec::new() };
-        let mut ops: Vec<_> =
-            old.into_iter().filter(is_content_attribute).map(|name| MetaOp::RemoveXattr { ino, name }).collect();
-        let removals = ops.len();
-        if let Some(file) = file {
-            ops.extend(file.attributes.iter().cloned().map(|(name, value)| MetaOp::SetXattr {
-                ino,
-                name,
-                value,
-                mode,
-            }));
-            if let Some(receipt) = &file.receipt {
-                let (name, value) = (XattrName::new(RECEIPT_ATTRIBUTE)?, receipt.encode(attr));
-                ops.push(MetaOp::SetXattr { ino: receipt.directory, name, value, mode });
-            }
-        }
-        if ops.is_empty() {
-            return Ok(());
-        }
-        self.send_together(ops).await?.into_iter().skip(removals).try_for_each(|reply| reply.map(drop))
     }
 }

@@ -140,7 +140,7 @@ impl BlockEncoder {
     }
 }
 
-/// The hashes of the first rows, at the end of a block. Release 0.4 neither writes nor reads them.
+/// The hashes of the first rows, at the end of a block. Indexes of release 0.4 lack them.
 pub(super) fn hashes_of_block(bytes: &[u8]) -> Option<&[[u8; 16]]> {
     let (rest, count) = bytes.split_last_chunk()?;
     let all = rest.as_rchunks().1;

@@ -39,8 +39,6 @@ pub(super) struct ObjectWrite<'a> {
     key: &'a ObjectKey,
     condition: WriteCondition<'a>,
     publication: PublishOptions,
-    /// Below format level 11, digests would outlast a commit of a mount.
-    can_store_digests: bool,
     digests: Option<ObjectDigests>,
 }
 
@@ -53,11 +51,9 @@ pub(super) struct CopiedObject {
 
 impl ObjectWrite<'_> {
     pub fn describe(&mut self, digests: ObjectDigests, parts: &[ObjectPart]) -> S3Result<()> {
-        if self.can_store_digests {
-            self.publication.attributes = part_attributes(parts)?;
-            self.publication.attributes.push(digests.attribute()?);
-            self.digests = Some(digests);
-        }
+        self.publication.attributes = part_attributes(parts)?;
+        self.publication.attributes.push(digests.attribute()?);
+        self.digests = Some(digests);
         Ok(())
     }
 
@@ -226,8 +222,7 @@ impl Gateway {
         }
         let upload =
             begin_upload(&self.client, key.path(), options).await.map_err(|error| write_error(condition, error))?;
-        let can_store_digests = self.client.namespace().can_publish().await?;
-        Ok(ObjectWrite { upload, key, condition, publication, can_store_digests, digests: None })
+        Ok(ObjectWrite { upload, key, condition, publication, digests: None })
     }
 
     /// Returns the file, and what a read of it will tell.

@@ -154,43 +154,21 @@ async fn joined_ranges_are_stored_anew_if_their_source_is_replaced_before_the_co
     assert_eq!(files.read_file("/joined").await.expect("reads"), "12efghi");
 }
 
-/// A cluster whose metadata nodes are not all upgraded.
-#[derive(Debug)]
-struct EarlierLevel(Arc<StandaloneMetaStore>);
-
-impl MetaHooks for EarlierLevel {
-    fn inner(&self) -> &dyn MetaStore {
-        &*self.0
-    }
-
-    fn tells_format_level(&self) -> bool {
-        false
-    }
-}
-
 #[tokio::test]
 async fn a_completion_that_is_repeated_after_a_crash_undoes_no_later_put() {
-    for is_upgraded in [true, false] {
-        let mut rig = GatewayRig::start().await;
-        if !is_upgraded {
-            let meta = HookedMeta::new(Arc::new(EarlierLevel(rig.meta.store.clone())));
-            let client =
-                Client::builder().directory("/top").build_with(meta, rig.stores.clone()).await.expect("builds");
-            rig.addr = rig.serve_with(client, |_| ()).await;
-        }
-        let upload = rig.create_upload("k").await;
-        let complete =
-            rig.request(&format!("POST {upload}")).body(completion(&[(1, &rig.put_part(&upload, 1, b"old").await)]));
-        // The gateway cannot clean up, as if it had died after the commit.
-        rig.files.write_file("/top/b/.torchfs-uploads/answers", "obstacle").await.expect("writes");
-        let etag = complete.clone().send().await.ok().field("ETag");
-        assert_eq!(rig.send("HEAD /b/k").await.header("x-amz-meta-a"), "1");
-        rig.request("PUT /b/k").with("if-match", &etag).body("new").send().await.ok();
-        assert_eq!(complete.send().await.ok().field("ETag"), etag);
-        assert_eq!(rig.send(&format!("DELETE {upload}")).await.refusal(), "404 NoSuchUpload");
-        let read = rig.send("GET /b/k").await;
-        assert_eq!([read.text(), read.header("x-amz-meta-a")], ["new", ""]);
-    }
+    let rig = GatewayRig::start().await;
+    let upload = rig.create_upload("k").await;
+    let complete =
+        rig.request(&format!("POST {upload}")).body(completion(&[(1, &rig.put_part(&upload, 1, b"old").await)]));
+    // The gateway cannot clean up, as if it had died after the commit.
+    rig.files.write_file("/top/b/.torchfs-uploads/answers", "obstacle").await.expect("writes");
+    let etag = complete.clone().send().await.ok().field("ETag");
+    assert_eq!(rig.send("HEAD /b/k").await.header("x-amz-meta-a"), "1");
+    rig.request("PUT /b/k").with("if-match", &etag).body("new").send().await.ok();
+    assert_eq!(complete.send().await.ok().field("ETag"), etag);
+    assert_eq!(rig.send(&format!("DELETE {upload}")).await.refusal(), "404 NoSuchUpload");
+    let read = rig.send("GET /b/k").await;
+    assert_eq!([read.text(), read.header("x-amz-meta-a")], ["new", ""]);
 }
 
 #[tokio::test]

@@ -164,7 +164,7 @@ impl RecodeRun<'_> {
             let list =
                 if renewed == Ok(true) { &mut self.report.renewed_indexes } else { &mut self.report.outdated_indexes };
             list.push(path.clone());
-            failure = renewed.err().filter(|error| error.kind() != ErrorKind::Unsupported);
+            failure = renewed.err();
         }
 
         // Running jobs go on reading the old index. After a failure, its age must tell the next run to renew it.

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::layout::{Extent, Profile, Stripe};
 use torchfs_core::meta::maintenance::MaintenanceOp;
-use torchfs_core::meta::moves::StripeSafety;
 use torchfs_core::meta::{Attr, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, Result};
 
@@ -53,8 +52,8 @@ impl<'a> Recoder<'a> {
         Box::pin(async move {
             let old = self.source.stripe.shape;
             let copies = match self.client.meta().stripe_copies(vec![self.source.stripe.id]).await {
-                // Metadata does not trust the copy of a scoped token, and earlier releases remember none.
-                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => None,
+                // Metadata does not trust the copy of a scoped token.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => None,
                 copies => copies?.pop(),
             };
             let mut done = RecodedStripe::default();
@@ -138,19 +137,15 @@ impl<'a> Recoder<'a> {
         cuts.dedup();
         let contents = || cuts.windows(2).map(|cut| (cut[0], data.slice(cut[0] as usize..cut[1] as usize))).collect();
 
-        let copy = match self.mode {
-            RecodeMode::NewFiles => write_packed(stripes, shape, contents()).await?,
+        match self.mode {
+            RecodeMode::NewFiles => write_packed(stripes, shape, contents()).await,
             _ => match write_packed(&stripes.for_recoding(), shape, contents()).await {
                 Err(error) if error.kind() == ErrorKind::NoSpace && self.returns_its_space() => {
-                    write_packed(&stripes.for_compaction(), shape, contents()).await?
+                    write_packed(&stripes.for_compaction(), shape, contents()).await
                 }
-                copy => copy?,
+                copy => copy,
             },
-        };
-        // Below format level 12, metadata does not check this.
-        let safety = |stripe| StripeSafety::of(stripe, |_| true, |_| true);
-        safety(&self.source.stripe).check_move_to(&safety(&copy))?;
-        Ok(copy)
+        }
     }
 
     /// Whether the move frees as much as it writes. Then it may use the reserve, like a compaction. If a backup

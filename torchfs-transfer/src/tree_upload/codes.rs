@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::{FileKind, Name, NewKind};
 use torchfs_core::stripe::StripePacker;
-use torchfs_core::{ErrorKind, IfFound, InodeId, Result};
+use torchfs_core::{IfFound, InodeId, Result};
 
 /// So many files wait for their code at a time.
 const WEAKER_MAX: usize = 4096;
@@ -50,10 +50,7 @@ impl TreeUpload<'_> {
         };
         let DirectoryCode { profile, existing, .. } = self.code_in(entry.parent).await?;
         if matches!(entry.what, EntryContent::Shared(_)) && self.codes.has_scopes.is_none() {
-            self.codes.has_scopes = Some(match Box::pin(self.client.meta().scope_directories()).await {
-                Err(error) if error.kind() == ErrorKind::Unsupported => false,
-                scopes => !scopes?.is_empty(),
-            });
+            self.codes.has_scopes = Some(!Box::pin(self.client.meta().scope_directories()).await?.is_empty());
         }
         let leaves_scope = self.leaves_scope(existing).await?;
         if leaves_scope || profile != self.profile || self.codes.weaker.len() >= WEAKER_MAX {

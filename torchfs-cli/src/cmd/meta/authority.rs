@@ -97,7 +97,7 @@ fn show_join_lines(authority: &CertificateAuthority, lines: &str) -> Result<()> 
     Ok(())
 }
 
-/// Waits until a cluster of an earlier release gets an authority, and saves credentials then. Never returns.
+/// Waits until a cluster without TLS gets an authority, and saves credentials then. Never returns.
 pub async fn save_new_credentials(config: &MetaConfig, node: &MetaNode) {
     let mut security = node.security();
     let had_authority = security.borrow().tls.is_some();

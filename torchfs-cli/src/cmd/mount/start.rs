@@ -48,8 +48,8 @@ struct MountSetup {
     instance_dir: OsString,
     read_only: bool,
     device_numbers: [Option<String>; 2],
-    /// The size of the cache's disk, which may have failed since. Release 0.4 does not note it.
-    disk_bytes: Option<u64>,
+    /// The size of the cache's disk, which may have failed since.
+    disk_bytes: u64,
     /// The directory of a mounted bucket. Its metadata node may get another port, so `metas` is empty.
     bucket_dir: Option<OsString>,
     /// That of the bucket's listing. Release 0.7 has empty ids, and does not note them.
@@ -81,7 +81,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         metas,
         cache_dir: cache_dir.clone().into(),
         instance_dir: cache_dir.clone().into(),
-        disk_bytes: Some(disk_bytes(&cache_dir)?),
+        disk_bytes: disk_bytes(&cache_dir)?,
         read_only: args.read_only().unwrap_or(false),
         device_numbers: Default::default(),
         bucket_dir: bucket_dir.map(Into::into),
@@ -157,7 +157,7 @@ pub fn resume(
     // With `-o soft`, requests time out meanwhile. The mount stays, because it may have uncommitted writes.
     let takeover = Takeover { cluster: journal.root().map(|_| journal.cluster()), refusals: kept.refusals.clone() };
     let mut client = client(global, args, &setup, lock)?.taking_over(takeover);
-    if let Some(mut group) = args.group().options(cache_bytes(args, &setup)?) {
+    if let Some(mut group) = args.group().options(cache_bytes(args, &setup)) {
         // A lingering server ends only after this one has answered.
         if let Some(addr) = group.listen.take_if(|addr| std::net::TcpListener::bind(&*addr).is_err()) {
             let cause = if is_lingering { "the last server still listens" } else { "no server can listen" };
@@ -236,8 +236,8 @@ fn mount_and_hold(
     }
 }
 
-fn cache_bytes(args: &MountArgs, setup: &MountSetup) -> CommandResult<u64> {
-    Ok(args.cache_size().of(setup.disk_bytes.map_or_else(|| disk_bytes(setup.cache_dir.as_ref()), Ok)?))
+fn cache_bytes(args: &MountArgs, setup: &MountSetup) -> u64 {
+    args.cache_size().of(setup.disk_bytes)
 }
 
 fn client(
@@ -246,7 +246,7 @@ fn client(
     setup: &MountSetup,
     lock: Option<CacheLock>,
 ) -> CommandResult<ClientBuilder> {
-    let cache_bytes = cache_bytes(args, setup)?;
+    let cache_bytes = cache_bytes(args, setup);
     let mut cache = Cache::builder(&setup.cache_dir).max_bytes(cache_bytes);
     if let Some(lock) = lock {
         cache = cache.locked(lock);

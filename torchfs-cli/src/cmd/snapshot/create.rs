@@ -68,8 +68,6 @@ pub async fn run(
         match indexed.map_err(|error| error.context("the snapshot is made, but its index is not")) {
             Ok(built) => built.iter().for_each(|built| index::show(global, built, is_json)),
             Err(error) if args.index => return Err(CommandError::from(error).hint(later.clone())),
-            // A cluster that is not upgraded yet has no indexes.
-            Err(error) if error.kind() == ErrorKind::Unsupported => {}
             Err(error) => note!("warning: {error}\n  hint: {later}"),
         }
         Ok(())

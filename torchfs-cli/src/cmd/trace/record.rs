@@ -90,7 +90,7 @@ fn open_mount(mountpoint: &Path, target: &File) -> CommandResult<File> {
             CommandError::new(Exit::Exists, "is being recorded already").hint("stop that recording first")
         }
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
-            let hint = "use the directory given to `torchfs mount`; mounts of older releases have no traces";
+            let hint = "use the directory given to `torchfs mount`";
             CommandError::new(Exit::NotFound, "is not a TorchFS mountpoint").hint(hint)
         }
         _ => mount_error(mountpoint, "open its trace", error),

@@ -112,9 +112,7 @@ impl File {
         // The mode comes first, so that it protects the content.
         let mut ops: Vec<_> =
             change.clone().map(|change| MetaOp::SetAttr { ino, change }).into_iter().chain([commit]).collect();
-        if let Some(save) = failure.clone()
-            && namespace.can_publish().await?
-        {
+        if let Some(save) = failure.clone() {
             ops.push(PublishOp::MarkFailedSave { ino, version: None, save }.into());
         }
         let mut replies = namespace.batch(ops).await?.into_iter();

@@ -93,7 +93,7 @@ impl<'a> Vfs<'a> {
     pub(in crate::client) fn send_marks(self) -> BoxFuture<'a, ()> {
         let (namespace, unstored) = (self.client.namespace(), &self.client.inner.unstored.0);
         let send = async move {
-            if !self.has_unstored_files() || !namespace.can_publish().await? {
+            if !self.has_unstored_files() {
                 return Ok(());
             }
             let files: Vec<_> = unstored.lock().iter().rev().take(BATCH_OPS_MAX).cloned().collect();

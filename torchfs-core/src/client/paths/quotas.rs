@@ -23,8 +23,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`. `PermissionDenied` unless the client is an administrator. `Unsupported` until all
-    /// metadata nodes are upgraded, and then `Conflict` until they have counted the existing files.
+    /// `NotFound`, `NotDirectory`. `PermissionDenied` unless the client is an administrator. `Conflict` while an
+    /// upgraded cluster counts its files.
     pub async fn set_quota<F>(&self, path: impl AsPath<F>, quota: Quota) -> Result<()> {
         let path = path.path_bytes();
         let ino = self.stat(path).await?.ino;
@@ -48,7 +48,7 @@ impl Client {
     /// All directories that have a quota, sorted by path. Changes that wait in a queue of write-back are not included.
     ///
     /// # Errors
-    /// `Unsupported` until all metadata nodes are upgraded, and for the client of a subdirectory.
+    /// `Unsupported` for the client of a subdirectory.
     pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
         let mut quotas = self.meta().quotas().await?;
         let directories: Vec<_> = quotas.iter().map(|quota| quota.ino).collect();

@@ -21,22 +21,15 @@ impl Client {
         self.rmdir_if_unconfigured_after(path.path_bytes(), None).await
     }
 
-    /// [`Client::rmdir_if_unconfigured`], if another operation succeeds in the same change. Below format level 11, that
-    /// one is left out.
+    /// [`Client::rmdir_if_unconfigured`], if another operation succeeds in the same change.
     #[doc(hidden)]
     pub async fn rmdir_if_unconfigured_after(&self, path: &[u8], condition: Option<MetaOp>) -> Result<()> {
         let (ino, namespace) = (self.lstat(path).await?.ino, self.namespace());
         let rmdir = async {
             let (parent, name) = self.entry(path).await?;
-            if namespace.can_publish().await? {
-                let begin = PublishOp::Transaction { without_settings: Some(ino), expected: Vec::new() };
-                let ops = [Some(begin.into()), condition, Some(MetaOp::Rmdir { parent, name })];
-                namespace.batch(ops.into_iter().flatten().collect()).await.map(drop)
-            } else if self.own_settings(&[ino]).await?[0].is_empty() && !self.scope_roots().await?.contains(&ino) {
-                namespace.rmdir(parent, name).await
-            } else {
-                Err(Error::new(ErrorKind::NotEmpty, "the directory has a policy, a quota or a scope"))
-            }
+            let begin = PublishOp::Transaction { without_settings: Some(ino), expected: Vec::new() };
+            let ops = [Some(begin.into()), condition, Some(MetaOp::Rmdir { parent, name })];
+            namespace.batch(ops.into_iter().flatten().collect()).await.map(drop)
         };
         Box::pin(rmdir).await.context(|| shown(path))
     }
@@ -47,7 +40,7 @@ impl Client {
         Box::pin(async move {
             let namespace = self.namespace();
             let quotas = &match namespace.quotas().await {
-                // Such a cluster has none.
+                // The client of a subdirectory cannot list them, and a cluster that still counts its files has none.
                 Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Conflict) => Vec::new(),
                 quotas => quotas?,
             };
@@ -66,16 +59,5 @@ impl Client {
             }
             Ok(found)
         })
-    }
-
-    /// The directories that the scopes of tokens name.
-    pub(in crate::client) async fn scope_roots(&self) -> Result<Vec<InodeId>> {
-        match self.namespace().scope_directories().await {
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                let tokens = self.namespace().token_descriptions().await?;
-                Ok(tokens.into_values().flat_map(|token| token.scope).map(|directory| directory.ino).collect())
-            }
-            all => all,
-        }
     }
 }

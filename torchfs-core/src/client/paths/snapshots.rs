@@ -34,7 +34,7 @@ const BUILD_DEADLINE: Duration = Duration::from_secs(600);
 const OUTAGE_DEADLINE: Duration = Duration::from_secs(300);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(5);
 
-/// What [`Client::begin_snapshot`] stores with a snapshot. Other values than the default need format level 10.
+/// What [`Client::begin_snapshot`] stores with a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotOptions {
@@ -65,8 +65,7 @@ impl Client {
     /// - `NotFound`, `NotDirectory`; `Exists` if the name of the snapshot is taken; `NoSpace` if the cluster is full
     /// - `InvalidInput` for a label that is empty or has `@` or `/`, and for a source that has lazy files or is in a
     ///   snapshot
-    /// - `Unsupported` until all metadata nodes are upgraded, and then `Conflict` until they have counted the existing
-    ///   files
+    /// - `Conflict` while an upgraded cluster counts its files
     /// - `Io` if writes below the directory were discarded, until [`Client::sync`] has reported that
     /// - `TooLarge` if the token or the cluster has too many snapshots or builds; `Conflict` if the build is cancelled
     /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build goes on.
@@ -192,7 +191,7 @@ impl Client {
     /// Gives up the build of a snapshot that is queued or being built. Nothing happens if it has failed already.
     ///
     /// # Errors
-    /// `InvalidInput` if the snapshot is complete. `Unsupported` below format level 10.
+    /// `InvalidInput` if the snapshot is complete.
     pub async fn cancel_snapshot(&self, number: u64) -> Result<()> {
         self.meta().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Cancel(number)).into()).await
     }
@@ -235,7 +234,7 @@ impl Client {
     /// All snapshots, sorted by path. That includes those that are being built or removed.
     ///
     /// # Errors
-    /// `Unsupported` until all metadata nodes are upgraded, and for the client of a subdirectory.
+    /// `Unsupported` for the client of a subdirectory.
     pub async fn snapshots(&self) -> Result<Vec<SnapshotInfo>> {
         let mut snapshots = self.meta().snapshots().await?;
         self.meta().add_snapshot_details(&mut snapshots).await?;
@@ -282,7 +281,7 @@ impl Client {
     /// link at the end of the path is not followed.
     ///
     /// # Errors
-    /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one. `Unsupported` below format level 10.
+    /// `NotFound`. `InvalidInput` if the path is no snapshot, or only a part of one.
     pub async fn protect_snapshot<F>(&self, path: impl AsPath<F>) -> Result<()> {
         self.set_protection(path.path_bytes(), |root| SnapshotOp::SetProtection { root, is_protected: true }).await
     }

@@ -22,8 +22,8 @@ pub struct ListedVersion {
     pub path: RemotePath,
     /// The version.
     pub version: FileVersion,
-    /// The client that has deleted or replaced it, as `USER@HOST` in its own words, or as an address. `None` for versions of
-    /// earlier releases. A token with a scope learns only of its own clients.
+    /// The client that has deleted or replaced it, as `USER@HOST` in its own words, or as an address. `None` for versions
+    /// from before format level 11. A token with a scope learns only of its own clients.
     pub client: Option<String>,
     /// The token in the certificate of that client.
     pub token: Option<crate::security::TokenId>,
@@ -181,10 +181,8 @@ impl Client {
             below.sort_by_cached_key(|found| (found.path.bytes().to_vec(), found.version.ended));
             found.append(&mut below);
         }
-        match self.add_authors(&mut found).await {
-            Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
-            _ => Ok(found),
-        }
+        self.add_authors(&mut found).await?;
+        Ok(found)
     }
 
     async fn add_authors(&self, versions: &mut [ListedVersion]) -> Result<()> {

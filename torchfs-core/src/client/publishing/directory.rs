@@ -277,10 +277,7 @@ impl StagedDirectory {
                 let removed = match Box::pin(self.attempt(mode)).await.context(|| &self.target)? {
                     None => continue,
                     Some(0) => client.purge_staged(&staging).await,
-                    Some(_) if client.namespace().can_publish().await.unwrap_or(false) => {
-                        client.discard_staged(&staging).await
-                    }
-                    Some(_) => client.remove_all(&staging).await.map(drop),
+                    Some(_) => client.discard_staged(&staging).await,
                 };
                 warn_of_rest(&staging, removed);
                 return Ok(());
@@ -314,12 +311,6 @@ impl StagedDirectory {
             return Err(Error::new(ErrorKind::Exists, "the name is taken"));
         }
         client.apply_all(trees.inheritances(&old_attr, &new_attr)).await?;
-        if !client.namespace().can_publish().await? {
-            let ops = vec![rename((new.parent, &new.name), (old.parent, &old.name), RenameMode::Exchange)];
-            let plan = ReplacementPlan { ops, expected: Vec::new(), dropped: vec![old.clone()], displaced: vec![old] };
-            self.refuse_losses(&trees, &plan, "the cluster's format level is below 11").await?;
-            return self.send(plan).await;
-        }
         for kept in KeptDirectories::CHOICES {
             let Some(plan) = ReplacementPlan::new(&trees, (&staging, &new), &old, kept)? else { continue };
             let reason = match kept {
@@ -350,7 +341,7 @@ impl StagedDirectory {
             return Ok(());
         }
         let inodes: Vec<InodeId> = lost.iter().map(|directory| directory.ino).collect();
-        let scopes = self.client.scope_roots().await?;
+        let scopes = self.client.namespace().scope_directories().await?;
         // Another writer may be replacing them. That one has checked them.
         let settings = self.client.own_settings(&inodes).await.if_found()?.unwrap_or_default();
         for (NamedDirectory { ino, path, .. }, settings) in lost.iter().zip(settings) {
@@ -366,13 +357,10 @@ impl StagedDirectory {
         Ok(())
     }
 
-    /// Without transactions, a plan has one operation.
     async fn send(&self, ReplacementPlan { mut ops, expected, displaced, .. }: ReplacementPlan) -> Result<Option<u64>> {
         let namespace = self.client.namespace();
         self.client.separate_for(&ops).await?;
-        if namespace.can_publish().await? {
-            ops.insert(0, PublishOp::Transaction { without_settings: None, expected }.into());
-        }
+        ops.insert(0, PublishOp::Transaction { without_settings: None, expected }.into());
         let replies = namespace.batch(ops).await.and_then(|replies| replies.into_iter().collect::<Result<Vec<_>>>());
         Ok(unless_disturbed(replies)?.map(|_| displaced.len() as u64))
     }

@@ -2,7 +2,7 @@
 
 use crate::RemotePath;
 use crate::client::Client;
-use crate::error::{Context, ErrorKind, IfFound, Result};
+use crate::error::{Context, IfFound, Result};
 use crate::meta::publish::{MULTIPART_NAME, is_staging_name};
 use crate::meta::{Attr, AttrChange, FileKind, Name, RenameMode, Timestamp};
 use crate::namespace::{TreePages, TreeRoot, staging_name};
@@ -68,11 +68,8 @@ impl Client {
     pub(super) fn purge_staged<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.purge(path).await.if_found()?;
-            match async { self.drop_versions(self.versions(path).await?).await }.await {
-                // Lower format levels keep no versions.
-                Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::NotFound) => Ok(()),
-                dropped => dropped.map(drop),
-            }
+            let Some(versions) = self.versions(path).await.if_found()? else { return Ok(()) };
+            self.drop_versions(versions).await.if_found().map(drop)
         })
     }
 

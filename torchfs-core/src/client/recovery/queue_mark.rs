@@ -55,7 +55,7 @@ pub(super) struct MarkRecord {
     pub directories: Vec<InodeId>,
     /// Why a running client has given the changes up.
     pub cause: Option<String>,
-    /// The programs that have made them: a second record, which release 0.3 ignores. Its markers lack it, and name only
+    /// The programs that have made them: a second record. The markers of release 0.3 lack it, and name only
     /// some directories above the changes.
     #[serde(skip)]
     pub programs: Option<Vec<u64>>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
 
 const MAGIC: &[u8; 8] = b"TFSASIDE";
-/// A record of writes that were not saved. Earlier releases must not take it for an empty write.
+/// A record of writes that were not saved. Its own magic tells it from an empty write.
 const LOSS_MAGIC: &[u8; 8] = b"TFSLOSTW";
 
 /// Longest record: a file with a million small written ranges.

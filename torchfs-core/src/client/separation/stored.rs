@@ -59,6 +59,7 @@ impl Client {
 
     async fn snapshots_of(&self, directories: &[InodeId]) -> Result<Vec<InodeId>> {
         let snapshots = match self.meta().snapshots().await {
+            // The client of a subdirectory cannot list them.
             Err(error) if error.kind() == ErrorKind::Unsupported => Vec::new(),
             snapshots => snapshots?,
         };

@@ -385,7 +385,7 @@ impl Client {
     /// inherits the parent's setting. It is off by default, because a crash of such a client loses its queue.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory`. `Unsupported` until all metadata nodes are upgraded.
+    /// `NotFound`, `NotDirectory`.
     pub async fn set_write_back<F>(&self, path: impl AsPath<F>, write_back: Option<bool>) -> Result<()> {
         let path = path.path_bytes();
         let op = AddedOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Another format gets another variant. The programs that have made the changes follow it; release 0.4 ignores them.
+/// Another format gets another variant. The programs that have made the changes follow it, except in a queue of 0.4.
 #[derive(Serialize, Deserialize)]
 enum SavedQueue {
     First {

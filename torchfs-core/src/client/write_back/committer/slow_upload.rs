@@ -18,7 +18,6 @@ impl ChangeQueue {
         loop {
             sleep(CHECK_INTERVAL).await;
             let delegation = self.state.lock().delegation;
-            // A leader of an earlier release cannot tell.
             if matches!(self.session.is_delegated(delegation).await, Ok(false)) {
                 let message =
                     "the cluster has revoked the delegation, because this machine did not store its changes in time";
