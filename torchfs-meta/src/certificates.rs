@@ -8,7 +8,7 @@ use crate::service::MetadataServer;
 use crate::state;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_protocol::meta::{ExtendedOp, InternalOp, MetaOp};
+use torchfs_protocol::meta::{FeatureOp, InternalOp, MetaOp};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::{
     AuthorityPem, CertificateAuthority, ClientAccess, JoinReply, JoinRequest, JoinSecret, NewToken, Role,
@@ -164,7 +164,7 @@ impl MetadataServer {
         let token = NewToken { id, ..NewToken::generate(grant_of(role), UNUSED_TOKEN_LIFETIME).0 };
         let create = match name {
             Some(name) => {
-                ExtendedOp::CreateToken(token, TokenDescription::new(Some(name.to_owned()), Vec::new())).into()
+                FeatureOp::CreateToken(token, TokenDescription::new(Some(name.to_owned()), Vec::new())).into()
             }
             None => MetaOp::Security(SecurityOp::CreateToken(token)),
         };

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
-use torchfs_protocol::meta::{DROPPED_AGE, ExtendedOp, InternalOp, NodeRecord, NodeState, Timestamp};
+use torchfs_protocol::meta::{DROPPED_AGE, FeatureOp, InternalOp, NodeRecord, NodeState, Timestamp};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 use torchfs_protocol::{ClientId, ClusterId, InodeId, Result};
@@ -173,7 +173,7 @@ impl LeaderTasks {
         if self.server.consensus.is_disk_short() || state::are_entries_counted(&*self.server.state.view()?)? {
             return Ok(());
         }
-        self.server.proposer.propose_own(ExtendedOp::CountEntries(state::COUNTED_ENTRIES_MAX).into()).await.map(drop)
+        self.server.proposer.propose_own(FeatureOp::CountEntries(state::COUNTED_ENTRIES_MAX).into()).await.map(drop)
     }
 
     /// After a delay, the leader may not have read what storage nodes sent in the meantime.
@@ -326,7 +326,7 @@ impl LeaderTasks {
         let are_clients_done = self.forget_clients(now.minus(client_expiry)).await?;
         let has_forwards = state::has_expired_forwards(&*self.server.state.view()?, now)?;
         if has_forwards {
-            self.server.proposer.propose_own(ExtendedOp::Maintenance(MaintenanceOp::ExpireForwards).into()).await?;
+            self.server.proposer.propose_own(FeatureOp::Maintenance(MaintenanceOp::ExpireForwards).into()).await?;
         }
         if self.collect_orphans(before).await? && are_clients_done && !has_forwards {
             if self.knows_open_files() {

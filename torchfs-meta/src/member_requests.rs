@@ -4,7 +4,7 @@ use crate::open_backup::STREAM_START;
 use crate::service::MetadataServer;
 use crate::state;
 use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceOp};
-use torchfs_protocol::meta::{BackupPart, ExtendedOp, InternalOp, MembersReply, MembersRequest};
+use torchfs_protocol::meta::{BackupPart, FeatureOp, InternalOp, MembersReply, MembersRequest};
 use torchfs_protocol::rpc::{MetaFault, Peer};
 use torchfs_protocol::security::AuthorityPem;
 use torchfs_protocol::{Error, ErrorKind, MetaId, Result};
@@ -108,6 +108,6 @@ impl MetadataServer {
         if self.consensus.is_disk_short() {
             return Ok(());
         }
-        self.proposer.propose_own(ExtendedOp::Maintenance(MaintenanceOp::Backup(step)).into()).await.map(drop)
+        self.proposer.propose_own(FeatureOp::Maintenance(MaintenanceOp::Backup(step)).into()).await.map(drop)
     }
 }

@@ -1,12 +1,12 @@
 //! Raises the format level. Below [`FORMAT_LEVEL_MIN`] the leader serves no request and proposes nothing else, so only the
 //! state machine knows the lower levels.
 
-use crate::raft::StateStore;
+use crate::propose::check_migrated;
 use crate::service::MetadataServer;
-use crate::settings::FORMAT_LEVEL_MIN;
+use torchfs_protocol::Result;
+use torchfs_protocol::meta::FORMAT_LEVEL_MIN;
 use torchfs_protocol::meta::InternalOp;
 use torchfs_protocol::rpc::MetaFault;
-use torchfs_protocol::{Error, ErrorKind, Result};
 use tracing::info;
 
 impl MetadataServer {
@@ -35,21 +35,4 @@ impl MetadataServer {
         }
         Ok(check_migrated(&self.state)?)
     }
-}
-
-/// Fails with `Unavailable`, which clients retry, until the state has [`FORMAT_LEVEL_MIN`].
-pub(crate) fn check_migrated(state: &StateStore) -> Result<()> {
-    let level = state.format_level();
-    if level >= FORMAT_LEVEL_MIN {
-        return Ok(());
-    }
-    let message = if state.cluster().borrow().is_none() {
-        "the metadata cluster is not founded yet; try again".to_owned()
-    } else {
-        format!(
-            "the metadata has format level {level}, and is served from level {FORMAT_LEVEL_MIN} on: the leader raises it \
-             when most metadata nodes run torchfs 0.7 or later, without a lower --format-level"
-        )
-    };
-    Err(Error::new(ErrorKind::Unavailable, message))
 }

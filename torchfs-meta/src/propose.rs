@@ -3,17 +3,16 @@
 mod large;
 
 use crate::clock::ClusterClock;
-use crate::migration::check_migrated;
-use crate::raft::{CommandSender, Consensus, ConsensusError, ExtendedOutcome, LogPosition, Proposal, StateStore};
-use crate::settings::FORMAT_LEVEL_MIN;
+use crate::raft::{CommandSender, Consensus, ConsensusError, LogPosition, Proposal, ProposalOutcome, StateStore};
 use large::{LARGE_PROPOSAL_BYTES, LargeProposals};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::meta::FORMAT_LEVEL_MIN;
 use torchfs_protocol::meta::{
-    Command, ExtendedResponse, InternalOp, MetaOp, MetaRequest, OpReply, Timestamp, check_format_level,
+    Command, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply, Timestamp, check_format_level,
 };
 use torchfs_protocol::metrics::META_PROPOSAL_SECONDS;
 use torchfs_protocol::rpc::{LeaderHint, MetaFault};
@@ -36,7 +35,7 @@ pub struct Proposer {
     state: Arc<StateStore>,
     client: ClientId,
     inner: Mutex<ProposerState>,
-    large: LargeProposals<Result<(ExtendedOutcome, LogPosition), ConsensusError>>,
+    large: LargeProposals<Result<(ProposalOutcome, LogPosition), ConsensusError>>,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +55,7 @@ impl LeaderOwnRequest<'_> {
     /// As [`Proposer::propose_own`]. The change is applied once, however often and in whichever term it is proposed.
     pub(crate) async fn propose(&self) -> Result<OpReply, MetaFault> {
         match self.proposer.propose_unchecked((None, None), &self.command).await {
-            Ok((response, _)) => Ok(response.into_base().into_single()?),
+            Ok((response, _)) => Ok(response.into_single()?),
             // A client may get this error as its response, and must not take it for the refusal of its own request.
             Err(MetaFault::Failed(error)) if error.is_refusal() && !error.is_over_quota() => {
                 Err(Error::new(error.kind(), error.to_string()).into())
@@ -91,7 +90,7 @@ impl Proposer {
         &self,
         sender: CommandSender,
         command: Command,
-    ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+    ) -> Result<(MetaResponse, LogPosition), MetaFault> {
         check(&command.op)?;
         self.consensus.check_space(&command).await.map_err(|refused| self.fault(refused))?;
         self.propose_unchecked(sender, &command).await
@@ -128,12 +127,12 @@ impl Proposer {
         &self,
         sender: CommandSender,
         command: &Command,
-    ) -> Result<(ExtendedResponse, LogPosition), MetaFault> {
+    ) -> Result<(MetaResponse, LogPosition), MetaFault> {
         // A follower refuses before it encodes anything.
         let Some(term) = self.consensus.leading() else { return Err(self.not_leader(self.consensus.leader())) };
         if !matches!(command.op, MetaRequest::Single(MetaOp::Internal(InternalOp::SetFormatLevel { .. }))) {
             check_migrated(&self.state)?;
-            check_format_level(command.op.format_level(), self.state.format_level())?;
+            check_format_level(command.op.format_level().unwrap_or(FORMAT_LEVEL_MIN), self.state.format_level())?;
         }
 
         let wall = self.consensus.reports().wall_time();
@@ -145,12 +144,12 @@ impl Proposer {
         }
         let proposed = Instant::now();
         let outcome = if proposal.len() < LARGE_PROPOSAL_BYTES {
-            self.consensus.propose_extended(proposal).await
+            self.consensus.propose(proposal).await
         } else {
             let consensus = self.consensus.clone();
             let replicate = async move { consensus.replicate(proposal).await };
             let outcome = self.large.outcome((term, command.request), replicate, |outcome| {
-                !matches!(outcome, Ok((ExtendedOutcome(Ok(_)), _)))
+                !matches!(outcome, Ok((ProposalOutcome(Ok(_)), _)))
             });
             Consensus::within_attempt(outcome).await
         };
@@ -188,6 +187,23 @@ impl Proposer {
         let mut addrs = self.consensus.members().addrs;
         MetaFault::NotLeader(leader.and_then(|id| Some(LeaderHint { id, addr: addrs.remove(&id)? })))
     }
+}
+
+/// Fails with `Unavailable`, which clients retry, until the state has [`FORMAT_LEVEL_MIN`].
+pub(crate) fn check_migrated(state: &StateStore) -> Result<()> {
+    let level = state.format_level();
+    if level >= FORMAT_LEVEL_MIN {
+        return Ok(());
+    }
+    let message = if state.cluster().borrow().is_none() {
+        "the metadata cluster is not founded yet; try again".to_owned()
+    } else {
+        format!(
+            "the metadata has format level {level}, and is served from level {FORMAT_LEVEL_MIN} on: the leader raises it \
+             when most metadata nodes run torchfs 0.7 or later, without a lower --format-level"
+        )
+    };
+    Err(Error::new(ErrorKind::Unavailable, message))
 }
 
 fn check(request: &MetaRequest) -> Result<()> {

@@ -25,12 +25,11 @@ pub(crate) use tolerance::SettledNodes;
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
 use crate::limited_placement::LimitedPlacement;
-use crate::migration::check_migrated;
 use crate::node_security::NodeSecurity;
 use crate::node_tracker::{self, NodeTracker, Presence};
 use crate::open_backup::OpenBackup;
 use crate::open_files::OpenFileTracker;
-use crate::propose::{Proposer, check_shards};
+use crate::propose::{Proposer, check_migrated, check_shards};
 use crate::raft::{CommandSender, Consensus, StateStore};
 use crate::reclaim_progress::ReclaimProgress;
 use crate::repair_planner::RepairPlanner;
@@ -55,9 +54,9 @@ use torchfs_protocol::meta::maintenance::{
     ChangeAuthor, FOR_COMPACTION, FOR_RECODING, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery,
 };
 use torchfs_protocol::meta::{
-    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
-    HeartbeatReply, InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse,
-    NodeRecord, NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch, WatchAnswer, taken_over,
+    Allocate, Allocation, ClusterMap, Command, FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply,
+    InternalOp, Leases, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, NodeRecord,
+    NodeState, OpReply, OpenFilesReport, QueryReply, SnapshotQuery, Status, Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::PlacementPolicy;
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
@@ -248,7 +247,7 @@ impl MetadataServer {
                 let term = self.read_barrier().await?;
                 Box::pin(self.admit_drain(term, *node)).await?;
             }
-            if let Some(ExtendedOp::Maintenance(MaintenanceOp::SetTolerance(change))) = op.extended() {
+            if let Some(FeatureOp::Maintenance(MaintenanceOp::SetTolerance(change))) = op.feature() {
                 Box::pin(self.admit_tolerance(*change)).await?;
             }
             if let MetaOp::Security(op) = op {
@@ -295,7 +294,7 @@ impl MetadataServer {
     }
 
     /// Counts a registration as a sign of life, because the first heartbeat comes later.
-    fn note_registered(&self, response: &ExtendedResponse) {
+    fn note_registered(&self, response: &MetaResponse) {
         for reply in response.outcomes().flatten() {
             // A term that has ended needs no record of it.
             if let OpReply::Registered { node, .. } = reply
@@ -386,7 +385,7 @@ impl MetadataServer {
         &self,
         (token, author): CommandSender,
         command: Command,
-    ) -> Result<ExtendedResponse, MetaFault> {
+    ) -> Result<MetaResponse, MetaFault> {
         self.skip_numbers().await?;
         self.check_admissible(&command).await?;
         self.check_new_stripes(&command)?;
@@ -432,65 +431,62 @@ impl MetadataServer {
             self.leases.leads(position.term);
             self.leases.seen_by_all(self.state.feed().last_change()).await;
         }
-        Ok(match reply {
-            ExtendedResponse::Base(reply) if is_lock => ExtendedResponse::Base(reply.for_client(client)),
-            reply => reply,
-        })
+        Ok(if is_lock { reply.for_client(client) } else { reply })
     }
 
-    async fn query_extended_in_scope(
+    async fn query_feature_in_scope(
         &self,
         token: Option<TokenId>,
-        query: ExtendedQuery,
-    ) -> Result<ExtendedAnswer, MetaFault> {
+        query: FeatureQuery,
+    ) -> Result<FeatureAnswer, MetaFault> {
         let term = self.read_barrier().await?;
         match query {
-            ExtendedQuery::Names { holder, query } => {
-                self.read_names(token, Some(holder), query).await.map(ExtendedAnswer::Names)
+            FeatureQuery::Names { holder, query } => {
+                self.read_names(token, Some(holder), query).await.map(FeatureAnswer::Names)
             }
-            ExtendedQuery::Changes { client, seen } => Ok(self.changes_now(token, client, seen).await?),
+            FeatureQuery::Changes { client, seen } => Ok(self.changes_now(token, client, seen).await?),
             // They are machines of other tokens.
-            ExtendedQuery::Holders if token.is_some() => Ok(ExtendedAnswer::Holders(Vec::new())),
-            ExtendedQuery::Snapshots(SnapshotQuery::Progress(_)) => {
-                let answer = self.read(move |view| state::query_extended(view, token, &query)).await?;
+            FeatureQuery::Holders if token.is_some() => Ok(FeatureAnswer::Holders(Vec::new())),
+            FeatureQuery::Snapshots(SnapshotQuery::Progress(_)) => {
+                let answer = self.read(move |view| state::query_feature(view, token, &query)).await?;
                 self.announce_if_ready(term, &answer).await?;
                 Ok(answer)
             }
-            ExtendedQuery::Holders => Ok(ExtendedAnswer::Holders(self.holders()?)),
-            ExtendedQuery::Machines => Ok(ExtendedAnswer::Machines(self.machine_health().await?)),
-            ExtendedQuery::Maintenance(MaintenanceQuery::Revocations { node, stored }) if token.is_none() => {
+            FeatureQuery::Holders => Ok(FeatureAnswer::Holders(self.holders()?)),
+            FeatureQuery::Machines => Ok(FeatureAnswer::Machines(self.machine_health().await?)),
+            FeatureQuery::Maintenance(MaintenanceQuery::Revocations { node, stored }) if token.is_none() => {
                 let revoked = Box::pin(self.exchange_revocations(node, stored)).await?;
-                Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Revocations(revoked)))
+                Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::Revocations(revoked)))
             }
-            ExtendedQuery::Maintenance(query) => Ok(Box::pin(self.query_maintenance(term, token, query)).await?),
-            ExtendedQuery::WriteRoom { profile, bytes, .. } => {
-                let mut answer = state::query_extended(&*self.state.view()?, token, &query)?;
-                if let ExtendedAnswer::WriteRoom(room) = &mut answer {
+            FeatureQuery::Maintenance(query) => Ok(Box::pin(self.query_maintenance(term, token, query)).await?),
+            FeatureQuery::WriteRoom { profile, bytes, .. } => {
+                let mut answer = state::query_feature(&*self.state.view()?, token, &query)?;
+                if let FeatureAnswer::WriteRoom(room) = &mut answer {
                     room.storage = self.storage_room(term, profile, bytes).await?;
                 }
                 Ok(answer)
             }
-            ExtendedQuery::Origin(_)
-            | ExtendedQuery::OriginObjects(_)
-            | ExtendedQuery::OriginTotals
-            | ExtendedQuery::UnhashedStripes
-            | ExtendedQuery::WriteBack(_)
-            | ExtendedQuery::TreeTotals(_)
-            | ExtendedQuery::QuotaRoom(_)
-            | ExtendedQuery::Quotas { .. }
-            | ExtendedQuery::Snapshots(_)
-            | ExtendedQuery::SnapshotSource(_)
-            | ExtendedQuery::FileDirectory(_)
-            | ExtendedQuery::FormatLevel
-            | ExtendedQuery::FailedSave(_)
-            | ExtendedQuery::Successor(_)
-            | ExtendedQuery::Xattrs { .. }
-            | ExtendedQuery::FileHashes(_)
-            | ExtendedQuery::SnapshotUsage(_)
-            | ExtendedQuery::ScopeDirectories
-            | ExtendedQuery::TokenDescriptions
-            | ExtendedQuery::IsDelegated(_) => {
-                Ok(self.read(move |view| state::query_extended(view, token, &query)).await?)
+            FeatureQuery::Origin(_)
+            | FeatureQuery::OriginObjects(_)
+            | FeatureQuery::OriginTotals
+            | FeatureQuery::UnhashedStripes
+            | FeatureQuery::WriteBack(_)
+            | FeatureQuery::TreeTotals(_)
+            | FeatureQuery::QuotaRoom(_)
+            | FeatureQuery::Quotas { .. }
+            | FeatureQuery::Snapshots(_)
+            | FeatureQuery::SnapshotSource(_)
+            | FeatureQuery::FileDirectory(_)
+            | FeatureQuery::FormatLevel
+            | FeatureQuery::FailedSave(_)
+            | FeatureQuery::Successor(_)
+            | FeatureQuery::Xattrs { .. }
+            | FeatureQuery::FileHashes(_)
+            | FeatureQuery::SnapshotUsage(_)
+            | FeatureQuery::ScopeDirectories
+            | FeatureQuery::TokenDescriptions
+            | FeatureQuery::IsDelegated(_) => {
+                Ok(self.read(move |view| state::query_feature(view, token, &query)).await?)
             }
         }
     }
@@ -500,8 +496,8 @@ impl MetadataServer {
         term: u64,
         token: Option<TokenId>,
         query: MaintenanceQuery,
-    ) -> Result<ExtendedAnswer> {
-        Ok(ExtendedAnswer::Maintenance(match query {
+    ) -> Result<FeatureAnswer> {
+        Ok(FeatureAnswer::Maintenance(match query {
             MaintenanceQuery::Overview => MaintenanceAnswer::Overview(Box::new(self.overview(term).await?)),
             MaintenanceQuery::WritableBytes(profile) => {
                 MaintenanceAnswer::WritableBytes(self.writable_bytes(term, profile)?)
@@ -522,15 +518,15 @@ impl MetadataServer {
             ),
             _ => {
                 return self
-                    .read(move |view| state::query_extended(view, token, &ExtendedQuery::Maintenance(query)))
+                    .read(move |view| state::query_feature(view, token, &FeatureQuery::Maintenance(query)))
                     .await;
             }
         }))
     }
 
     async fn query_in_scope(&self, token: Option<TokenId>, query: MetaQuery) -> Result<QueryReply, MetaFault> {
-        if let Some(query) = ExtendedQuery::of_base(&query) {
-            return Ok(self.query_extended_in_scope(token, query).await?.into_base()?);
+        if let MetaQuery::Feature(query) = query {
+            return self.query_feature_in_scope(token, *query).await.map(QueryReply::from);
         }
         if let MetaQuery::Abandoned(stripes) = &query {
             check_shards(stripes.len())?;
@@ -587,20 +583,8 @@ impl MetadataServer {
 #[async_trait]
 #[warn(clippy::missing_trait_methods)]
 impl MetaService for MetadataServer {
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
-        self.apply_in_scope((None, None), command).await
-    }
-
-    async fn apply_from(&self, author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn apply(&self, author: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault> {
         self.apply_in_scope((None, Some(author)), command).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
-        self.query_extended_in_scope(None, query).await
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {

@@ -1,15 +1,12 @@
 //! Settings of a metadata node, with defaults.
 
 use std::time::Duration;
-use torchfs_protocol::meta::FORMAT_LEVEL;
+use torchfs_protocol::meta::{FORMAT_LEVEL, FORMAT_LEVEL_MIN};
 use torchfs_protocol::settings::{
     ABANDONED_AFTER, CLIENT_EXPIRY, CLIENT_EXPIRY_MIN, COLLECT_INTERVAL, GARBAGE_GRACE, KEPT_ANSWERS_BYTES_MAX, LEASE,
     LOCK_EXPIRY, NODE_DOWN_AFTER, OPEN_FILES_EXPIRY, REPAIR_AFTER,
 };
 use torchfs_protocol::{Error, ErrorKind, Result};
-
-/// The lowest format level at which the leader serves requests: that of 0.7.
-pub(crate) const FORMAT_LEVEL_MIN: u32 = 13;
 
 /// When the log is compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::{MaintenanceOp, SpaceShortage};
 use torchfs_protocol::meta::{
-    Allocate, BACKUP_HOLD, DROPPED_AGE, ExtendedOp, MetaOp, NodeState, Timestamp, VERSIONS_DROPPED_MAX,
+    Allocate, BACKUP_HOLD, DROPPED_AGE, FeatureOp, MetaOp, NodeState, Timestamp, VERSIONS_DROPPED_MAX,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
@@ -141,7 +141,7 @@ impl MetadataServer {
     /// Lets `status` say that versions give way. It precedes their drop, so that no change of the leader hides one.
     async fn note_early_expiry(&self, shortage: SpaceShortage) -> Result<(), MetaFault> {
         let note = MaintenanceOp::NoteEarlyExpiry(shortage);
-        self.proposer.propose_own(ExtendedOp::Maintenance(note).into()).await.map(drop)
+        self.proposer.propose_own(FeatureOp::Maintenance(note).into()).await.map(drop)
     }
 
     /// The bytes to free. The maximum stands for all versions, whose records fill the disks of metadata.

@@ -11,8 +11,8 @@ use crate::ids::{NodeId, ShardId};
 use crate::integrity::pages::PageDigests;
 use crate::latency::{Latency, LatencyStats};
 use crate::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
-    MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse,
+    MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use crate::metrics::{
     CLIENT_READ_BYTES, CLIENT_REQUEST_FAILURES, CLIENT_REQUEST_SECONDS, CLIENT_WRITTEN_BYTES, Counter, Histogram,
@@ -196,15 +196,6 @@ impl MetaStore for Observed<dyn MetaStore> {
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.requests.watch(&self.requests.metadata_reads, self.inner.query(query), is_metadata_failure).await
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
-        let applied = self.inner.apply_extended(command);
-        self.requests.watch(&self.requests.metadata_writes, applied, is_metadata_failure).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        self.requests.watch(&self.requests.metadata_reads, self.inner.query_extended(query), is_metadata_failure).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use torchfs_core::checksum::block_checksums;
 use torchfs_core::meta::{
-    Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL_0_7, Heartbeat, HeartbeatReply, MetaOp, MetaQuery,
-    MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport,
-    QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL, Heartbeat, HeartbeatReply, MetaOp, MetaQuery, MetaRequest,
+    MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport, QueryReply,
+    Watch, WatchAnswer,
 };
 use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, Server, StorePool};
 use torchfs_core::security::{Encryption, Keyring};
@@ -155,7 +155,7 @@ impl MetaStore for FakeMeta {
 
 #[async_trait]
 impl MetaService for FakeMeta {
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault> {
         Ok(MetaStore::apply(self, command).await?)
     }
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
@@ -174,7 +174,7 @@ impl MetaService for FakeMeta {
         Ok(Vec::new())
     }
     fn format_level(&self) -> u32 {
-        FORMAT_LEVEL_0_7
+        FORMAT_LEVEL
     }
 }
 

@@ -11,7 +11,7 @@ use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::publish::{PublishOp, is_content_attribute};
 use torchfs_core::meta::{
-    AddedOp, AttrChange, ContentChange, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
+    AttrChange, ContentChange, DeferredOp, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
     XattrMode, XattrName,
 };
 use torchfs_core::namespace::as_publication;
@@ -302,7 +302,7 @@ impl OpQueue {
                 MetaOp::Create { parent: self.number(parent), name, inode, if_exists, content }
             }
             OpKind::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
-                AddedOp::CreateLazy { parent: self.number(parent), name, inode, if_exists, object: *object, xattr }
+                DeferredOp::CreateLazy { parent: self.number(parent), name, inode, if_exists, object: *object, xattr }
                     .into()
             }
             OpKind::Link { of, parent, name } => {

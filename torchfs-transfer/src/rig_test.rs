@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::meta::{Attr, ExtendedOp, FileKind, Timestamp};
+use torchfs_core::meta::{Attr, FeatureOp, FileKind, Timestamp};
 use torchfs_core::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 use torchfs_core::shard::fault::{Fault, FaultyStore};
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
@@ -202,6 +202,6 @@ pub async fn overwrite(client: &Client, path: &str, content: &'static str) {
 pub async fn create_scope(client: &Client, path: &str) {
     let scope = vec![ScopeDirectory::readable(client.stat(path).await.expect("is there").ino, path.to_owned())];
     let (token, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::ZERO);
-    let create = ExtendedOp::CreateToken(token, TokenDescription::new(None, scope));
+    let create = FeatureOp::CreateToken(token, TokenDescription::new(None, scope));
     client.meta().apply_for_done(create.into()).await.expect("creates");
 }

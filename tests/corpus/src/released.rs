@@ -35,6 +35,23 @@ impl<T: Debug, E: Debug> ReleasedBytes<T, E> {
     /// # Panics
     /// If the encoding of another line has changed.
     pub fn check_except(&self, unused: &[&str], examples: impl FnOnce() -> Vec<T>) {
+        self.check_lines(unused, examples, |digits, value| {
+            assert_eq!(to_hex(&(self.encode)(value)), digits, "{}: {value:?}", self.name);
+        });
+    }
+
+    /// [`ReleasedBytes::check`] for values that have another encoding now. That must decode to the same value.
+    ///
+    /// # Panics
+    /// If the decoding has changed.
+    pub fn check_decoding(&self, examples: impl FnOnce() -> Vec<T>) {
+        self.check_lines(&[], examples, |digits, value| {
+            let decoded = (self.decode)(&(self.encode)(value)).expect(digits);
+            assert_eq!(format!("{decoded:?}"), format!("{value:?}"), "{}", self.name);
+        });
+    }
+
+    fn check_lines(&self, unused: &[&str], examples: impl FnOnce() -> Vec<T>, check_value: impl Fn(&str, &T)) {
         let file_name = format!("{}.txt", self.name);
         if let Some(directory) = std::env::var_os("TORCHFS_RECORD_BYTES") {
             std::fs::create_dir_all(&directory).expect("creates");
@@ -51,7 +68,7 @@ impl<T: Debug, E: Debug> ReleasedBytes<T, E> {
             }
             let value = (self.decode)(&from_hex(digits));
             let value = value.unwrap_or_else(|error| panic!("{}: {line}: {error:?}", self.name));
-            assert_eq!(to_hex(&(self.encode)(&value)), digits, "{}: {released_names}", self.name);
+            check_value(digits, &value);
 
             let before: BTreeSet<_> = names_in(released_names).into_iter().collect();
             let now: BTreeSet<_> = names_in(&format!("{value:?}")).into_iter().collect();

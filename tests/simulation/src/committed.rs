@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
-    DirEntry, ExtendedAnswer, ExtendedQuery, MetaQuery, QueryReply, SnapshotAnswer, SnapshotInfo, SnapshotQuery,
+    DirEntry, FeatureAnswer, FeatureQuery, MetaQuery, QueryReply, SnapshotAnswer, SnapshotInfo, SnapshotQuery,
     Timestamp,
 };
 use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX};
@@ -86,8 +86,8 @@ impl CommittedState {
     #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotInfo> {
         let Some((_, view)) = self.newest() else { return Vec::new() };
-        match state::query_extended(&*view, None, &ExtendedQuery::Snapshots(SnapshotQuery::List { after: None })) {
-            Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(snapshots))) => snapshots,
+        match state::query_feature(&*view, None, &FeatureQuery::Snapshots(SnapshotQuery::List { after: None })) {
+            Ok(FeatureAnswer::Snapshots(SnapshotAnswer::Snapshots(snapshots))) => snapshots,
             other => panic!("the state does not answer: {other:?}"),
         }
     }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::meta::{
-    AddedOp, ContentChange, DelegationId, FileLock, IfExists, LockMode, LockOwner, MetaOp, MetaSession, Name, NewInode,
-    NewKind, Quota, SnapshotQuery, SnapshotState,
+    ContentChange, DeferredOp, DelegationId, FileLock, IfExists, LockMode, LockOwner, MetaOp, MetaSession, Name,
+    NewInode, NewKind, Quota, SnapshotQuery, SnapshotState,
 };
 use torchfs_core::rpc::{Endpoint, MetaClient, PeerKind, join};
 use torchfs_core::security::{
@@ -87,8 +87,8 @@ fn create_file(parent: InodeId, text: &str, content: Option<ContentChange>) -> M
     MetaOp::Create { parent, name: name(text), inode: new_inode(NewKind::File), if_exists: IfExists::Fail, content }
 }
 
-fn delegate(directory: InodeId) -> AddedOp {
-    AddedOp::Delegate { delegation: DELEGATION, is_new: true, directory, time: SystemTime::now().into() }
+fn delegate(directory: InodeId) -> DeferredOp {
+    DeferredOp::Delegate { delegation: DELEGATION, is_new: true, directory, time: SystemTime::now().into() }
 }
 
 fn exclusive_lock(client: ClientId) -> FileLock {

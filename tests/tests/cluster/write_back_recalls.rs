@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use torchfs_core::layout::Profile;
 use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
 use torchfs_core::meta::{
-    AddedOp, Attr, AttrChange, Command, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode, NewKind,
+    Attr, AttrChange, Command, DeferredOp, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode, NewKind,
 };
 use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
@@ -55,14 +55,14 @@ impl MetaHooks for InterceptedMeta {
 
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
         let fault = *self.fault.lock();
-        match (fault, command.op.ops().first().and_then(MetaOp::added)) {
-            (Some(DelegationFault::HoldLastAnswer), Some(AddedOp::Sequence { is_last: true, .. })) => {
+        match (fault, command.op.ops().first().and_then(MetaOp::deferred)) {
+            (Some(DelegationFault::HoldLastAnswer), Some(DeferredOp::Sequence { is_last: true, .. })) => {
                 let answer = self.inner.apply(command).await;
                 self.hold().await;
                 return answer;
             }
-            (Some(DelegationFault::HoldDelegate), Some(AddedOp::Delegate { .. })) => self.hold().await,
-            (Some(DelegationFault::LoseReturn(kind)), Some(AddedOp::ReturnDelegation(_))) => {
+            (Some(DelegationFault::HoldDelegate), Some(DeferredOp::Delegate { .. })) => self.hold().await,
+            (Some(DelegationFault::LoseReturn(kind)), Some(DeferredOp::ReturnDelegation(_))) => {
                 *self.fault.lock() = None;
                 self.has_happened.notify_one();
                 return Err(Error::new(kind, "the return is lost"));

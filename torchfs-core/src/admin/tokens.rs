@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::hinted;
-use crate::meta::{ExtendedOp, FileKind, MetaOp, NodeRecord};
+use crate::meta::{FeatureOp, FileKind, MetaOp, NodeRecord};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
 use crate::security::{
@@ -195,7 +195,7 @@ pub async fn create_token_with(
         let directories = description.scope.iter().map(|directory| directory.ino).collect();
         let create = match description == TokenDescription::default() {
             true => MetaOp::Security(SecurityOp::CreateToken(token)),
-            false => ExtendedOp::CreateToken(token, description).into(),
+            false => FeatureOp::CreateToken(token, description).into(),
         };
         // A scope is refused until the leader has counted the files. That takes a moment in a small cluster.
         while let Err(error) = client.meta().apply_for_done(create.clone()).await {

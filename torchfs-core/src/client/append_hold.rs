@@ -4,7 +4,7 @@
 
 use super::Client;
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, DelegationId, ExtendedOp, MetaOp, MetaSession};
+use crate::meta::{DeferredOp, DelegationId, FeatureOp, MetaOp, MetaSession};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -35,7 +35,7 @@ impl AppendHold {
     pub async fn cover(&mut self, directory: InodeId) -> bool {
         if !self.directories.contains(&directory) {
             self.is_requested = true;
-            if self.send(ExtendedOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
+            if self.send(FeatureOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
                 self.directories.insert(directory);
             }
         }
@@ -46,7 +46,7 @@ impl AppendHold {
     /// Returns whether all directories are held.
     pub async fn renew(&self) -> bool {
         for &directory in &self.directories {
-            if !self.send(ExtendedOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
+            if !self.send(FeatureOp::HoldAppends { delegation: self.delegation, directory }.into()).await {
                 return false;
             }
         }
@@ -75,7 +75,7 @@ impl AppendHold {
     async fn abandon(&mut self) -> bool {
         let ended = self.delegation;
         self.delegation.number += 1;
-        self.send(ExtendedOp::AbandonDelegation(ended).into()).await
+        self.send(FeatureOp::AbandonDelegation(ended).into()).await
     }
 
     /// Whether a release is needed.
@@ -90,7 +90,7 @@ impl AppendHold {
             let ended = self.delegation;
             self.delegation.number += 1;
             self.directories.clear();
-            self.is_requested = !self.send(AddedOp::ReturnDelegation(ended).into()).await;
+            self.is_requested = !self.send(DeferredOp::ReturnDelegation(ended).into()).await;
         }
     }
 

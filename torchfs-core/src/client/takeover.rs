@@ -8,7 +8,7 @@ use super::{File, Vfs};
 use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, Version};
-use crate::meta::{AddedOp, DelegationId, ExtendedOp, Name, Timestamp};
+use crate::meta::{DeferredOp, DelegationId, FeatureOp, Name, Timestamp};
 use std::path::Path;
 
 #[doc(hidden)]
@@ -29,10 +29,10 @@ impl Vfs<'_> {
         // A snapshot that waits for a lost queue must fail.
         let has_lost_queue = unsaved.iter().any(UnsavedWrite::is_queue)
             || self.client.inner.recovery.as_ref().is_some_and(|recovery| recovery.unrecorded.is_some());
-        let is_abandoned = has_lost_queue && meta.apply(ExtendedOp::AbandonDelegation(any).into()).await.is_ok();
+        let is_abandoned = has_lost_queue && meta.apply(FeatureOp::AbandonDelegation(any).into()).await.is_ok();
         // Other errors say that this client or this cluster has no delegations.
         if !is_abandoned
-            && let Err(error) = meta.apply(AddedOp::ReturnDelegation(any).into()).await
+            && let Err(error) = meta.apply(DeferredOp::ReturnDelegation(any).into()).await
             && error.kind().is_transient()
         {
             return Err(error);

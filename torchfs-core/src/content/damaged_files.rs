@@ -7,7 +7,7 @@ use crate::cache::DamageMarks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::messages::hinted;
-use crate::meta::{ExtendedOp, OriginObject};
+use crate::meta::{FeatureOp, OriginObject};
 use crate::namespace::Namespace;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -83,7 +83,7 @@ impl DamagedFiles {
             None => true,
         };
 
-        let revert = ExtendedOp::RevertToOrigin { ino: key.ino, version: key.version };
+        let revert = FeatureOp::RevertToOrigin { ino: key.ino, version: key.version };
         record(match Box::pin(namespace.apply(revert.into())).await.map_err(|error| error.kind()) {
             Ok(_) => RESTART_REMEDY,
             // A client that may not change the file has stored nothing of it.

@@ -5,7 +5,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::meta::publish::{
     ExpectedEntry, FilePublication, PublishOp, PublishedContent, REVERTED_ATTRIBUTE, STAGING_PREFIX,
 };
-use crate::meta::{AddedOp, Attr, ContentChange, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrName};
+use crate::meta::{Attr, ContentChange, DeferredOp, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrName};
 use futures::future::BoxFuture;
 
 /// How much of its target's name a staging name has.
@@ -26,12 +26,12 @@ pub(crate) fn staging_name(target: &[u8]) -> Result<Name> {
 #[doc(hidden)]
 #[must_use]
 pub fn as_publication(op: &MetaOp) -> Option<Box<FilePublication>> {
-    let (parent, name, inode, if_exists, content, attribute) = match (op, op.added()) {
+    let (parent, name, inode, if_exists, content, attribute) = match (op, op.deferred()) {
         (MetaOp::Create { parent, name, inode, if_exists, content }, _) if inode.kind == NewKind::File => {
             let content = PublishedContent::Stored(content.clone().unwrap_or_else(ContentChange::nothing));
             (*parent, name.clone(), inode.clone(), if_exists, content, None)
         }
-        (_, Some(AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr })) => {
+        (_, Some(DeferredOp::CreateLazy { parent, name, inode, if_exists, object, xattr })) => {
             (*parent, name.clone(), inode.clone(), if_exists, PublishedContent::Lazy(object.clone()), xattr.clone())
         }
         _ => return None,
@@ -65,7 +65,7 @@ fn publication_in(op: &MetaOp) -> Option<&FilePublication> {
 
 fn publishes(op: &MetaOp) -> bool {
     matches!(op, MetaOp::Create { if_exists: IfExists::Replace, .. })
-        || matches!(op.added(), Some(AddedOp::CreateLazy { if_exists: IfExists::Replace, .. }))
+        || matches!(op.deferred(), Some(DeferredOp::CreateLazy { if_exists: IfExists::Replace, .. }))
         || publication_in(op).is_some()
 }
 

@@ -3,7 +3,7 @@
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, ExtendedAnswer, ExtendedQuery, InodeXattrs, TOTALS_MAX};
+use crate::meta::{Attr, FeatureAnswer, FeatureQuery, InodeXattrs, TOTALS_MAX};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
 
@@ -28,9 +28,9 @@ impl Namespace {
             let (mut found, mut rest) = (HashMap::new(), &inodes[..]);
             while !rest.is_empty() {
                 let inodes = rest.iter().take(TOTALS_MAX).copied().collect();
-                let query = ExtendedQuery::Xattrs { inodes, prefix: prefix.to_owned() };
-                let answers = match self.store().query_extended(query).await? {
-                    ExtendedAnswer::Xattrs(answers) if (1..=rest.len()).contains(&answers.len()) => answers,
+                let query = FeatureQuery::Xattrs { inodes, prefix: prefix.to_owned() };
+                let answers = match self.store().query_feature(query).await? {
+                    FeatureAnswer::Xattrs(answers) if (1..=rest.len()).contains(&answers.len()) => answers,
                     _ => return Err(Error::new(ErrorKind::Protocol, "metadata returned no attributes")),
                 };
                 let answered;

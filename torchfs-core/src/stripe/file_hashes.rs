@@ -5,7 +5,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
 use crate::integrity::{FileHash, FileHashes};
 use crate::layout::Stripe;
-use crate::meta::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession};
+use crate::meta::{FeatureAnswer, FeatureOp, FeatureQuery, MetaSession};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ impl StripeIo {
         if hashes.files() == 0 {
             return Ok(());
         }
-        self.shared.meta.apply_for_done(ExtendedOp::RecordFileHashes(stripe.id, hashes).into()).await
+        self.shared.meta.apply_for_done(FeatureOp::RecordFileHashes(stripe.id, hashes).into()).await
     }
 }
 
@@ -55,8 +55,8 @@ pub(crate) async fn find_file_hashes(
     let mut rest = &stripes[..];
     while !rest.is_empty() {
         let asked = &rest[..rest.len().min(STRIPES_AT_A_TIME)];
-        let tables = match meta.store().query_extended(ExtendedQuery::FileHashes(asked.to_vec())).await? {
-            ExtendedAnswer::FileHashes(tables) if (1..=asked.len()).contains(&tables.len()) => tables,
+        let tables = match meta.store().query_feature(FeatureQuery::FileHashes(asked.to_vec())).await? {
+            FeatureAnswer::FileHashes(tables) if (1..=asked.len()).contains(&tables.len()) => tables,
             _ => return Err(Error::new(ErrorKind::Protocol, "metadata has not responded with hashes of files")),
         };
         for ((id, _), table) in asked.iter().zip(&tables) {

@@ -7,7 +7,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, StripeId};
 use crate::meta::{
-    ALLOCATION_OP_STRIPES_MAX, Allocate, Allocation, AllocationOp, ExtendedOp, MetaSession, ReleaseCause,
+    ALLOCATION_OP_STRIPES_MAX, Allocate, Allocation, AllocationOp, FeatureOp, MetaSession, ReleaseCause,
 };
 use crate::settings::{HEARTBEAT_INTERVAL, META_DEADLINE, OPEN_FILES_EXPIRY};
 use crate::shard::ShardStores;
@@ -113,9 +113,9 @@ impl ReleaseQueue {
         // A refused write-back queue must not stop this.
         let meta = self.meta.below_layer();
         while let Some(stripes) = self.next_batch() {
-            let op = ExtendedOp::Allocation(AllocationOp::Release(stripes));
+            let op = FeatureOp::Allocation(AllocationOp::Release(stripes));
             let (began, mut pauses) = (Instant::now(), Backoff::new(HEARTBEAT_INTERVAL, META_DEADLINE));
-            while let Err(error) = meta.apply_extended(op.clone()).await {
+            while let Err(error) = meta.apply(op.clone().into()).await {
                 if !error.kind().is_transient() || began.elapsed() >= OPEN_FILES_EXPIRY {
                     tracing::debug!(%error, "uncommitted stripes are left to expire");
                     break;

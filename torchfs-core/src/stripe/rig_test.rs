@@ -8,7 +8,7 @@ use crate::layout::{Profile, Stripe, StripeShape};
 use crate::meta::maintenance::{MaintenanceAnswer, MaintenanceQuery};
 use crate::meta::moves::StripeFate;
 use crate::meta::{
-    Allocate, Allocation, ClusterMap, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply,
+    Allocate, Allocation, ClusterMap, Command, FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply,
     MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply, QueryReply,
     StripeCondition, Watch, WatchAnswer,
 };
@@ -58,7 +58,7 @@ impl MetaStore for FakeMeta {
                 self.reported.lock().extend(shards);
                 Ok(OpReply::Done.into())
             }
-            MetaRequest::Single(op) if matches!(op.extended(), Some(ExtendedOp::RecordFileHashes(..))) => {
+            MetaRequest::Single(op) if matches!(op.feature(), Some(FeatureOp::RecordFileHashes(..))) => {
                 Ok(OpReply::Done.into())
             }
             op => Err(Error::new(ErrorKind::Unsupported, format!("{op:?}"))),
@@ -88,17 +88,15 @@ impl MetaStore for FakeMeta {
                 let nodes = self.nodes.iter().map(record).collect();
                 Ok(QueryReply::Map(ClusterMap { cluster: ClusterId(1), version: MapVersion(1), nodes }))
             }
+            MetaQuery::Feature(query)
+                if let FeatureQuery::Maintenance(MaintenanceQuery::StripeFates(stripes)) = &*query =>
+            {
+                let fate = |id| StripeFate { condition: self.condition(id), forwards: Vec::new(), targets: Vec::new() };
+                let fates = stripes.iter().map(|(id, _)| fate(*id)).collect();
+                Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::StripeFates(fates)).into())
+            }
             query => Err(Error::new(ErrorKind::Unsupported, format!("{query:?}"))),
         }
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        let ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(stripes)) = query else {
-            return Err(Error::new(ErrorKind::Unsupported, format!("{query:?}")));
-        };
-        let fate = |id| StripeFate { condition: self.condition(id), forwards: Vec::new(), targets: Vec::new() };
-        let fates = stripes.into_iter().map(|(id, _)| fate(id)).collect();
-        Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::StripeFates(fates)))
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

@@ -5,7 +5,7 @@ use super::log::LogBarrier;
 use super::members::MembershipReader;
 use super::network::{Network, RaftPeers};
 use super::report::NodeReports;
-use super::{ExtendedOutcome, LogStore, Proposal, ProposalOutcome, StateMachine, StateStore, TypeConfig};
+use super::{LogStore, Proposal, ProposalOutcome, StateMachine, StateStore, TypeConfig};
 use crate::identity::Incarnations;
 use crate::settings::Compaction;
 use futures::future::BoxFuture;
@@ -176,15 +176,6 @@ impl Consensus {
     /// [`ConsensusError::NotLeader`] if nothing was done; `Timeout` or `Unavailable` if the outcome is unknown. The
     /// outcome of the command itself is in [`ProposalOutcome`].
     pub async fn propose(&self, proposal: Proposal) -> Result<(ProposalOutcome, LogPosition), ConsensusError> {
-        let (ExtendedOutcome(outcome), position) = self.propose_extended(proposal).await?;
-        Ok((ProposalOutcome(outcome.map(|response| response.into_base())), position))
-    }
-
-    /// [`Consensus::propose`] with the answers that `OpReply` lacks.
-    pub(crate) async fn propose_extended(
-        &self,
-        proposal: Proposal,
-    ) -> Result<(ExtendedOutcome, LogPosition), ConsensusError> {
         Consensus::within_attempt(self.replicate(proposal)).await
     }
 
@@ -202,11 +193,11 @@ impl Consensus {
     }
 
     /// [`Consensus::propose`] without a deadline.
-    pub(crate) async fn replicate(&self, proposal: Proposal) -> Result<(ExtendedOutcome, LogPosition), ConsensusError> {
+    pub(crate) async fn replicate(&self, proposal: Proposal) -> Result<(ProposalOutcome, LogPosition), ConsensusError> {
         match self.raft.client_write(proposal).await {
             Ok(response) => {
                 let position = LogPosition { term: response.log_id.leader_id.term, index: response.log_id.index };
-                Ok((self.state.take_extended(position.index, response.data), position))
+                Ok((response.data, position))
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => Err(not_leader(&forward)),
             Err(error) => Err(unavailable(&error)),

@@ -9,7 +9,7 @@
 use super::group::GroupedState;
 use super::snapshot::{SnapshotEncoder, SnapshotFile, SnapshotMeta};
 use super::stripe_log::StripeLog;
-use super::{ExtendedOutcome, LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
+use super::{LogEntry, LogId, ProposalOutcome, StoredMembership, TypeConfig, decode, encode, storage};
 use crate::disk_reserve::DiskUsage;
 use crate::kv::{Durability, END, Kv, KvRead, KvStore, WriteBatch};
 use crate::state::{self, AccessRules, StripeChange};
@@ -19,7 +19,6 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapsh
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,13 +26,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::meta::{
-    ChangeFeed, ExtendedResponse, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpReply, QueryReply,
-    RequestChanges, RestoredBackup, Timestamp,
+    ChangeFeed, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpReply, QueryReply, RequestChanges,
+    RestoredBackup, Timestamp,
 };
 use torchfs_protocol::{ClusterId, Error, ErrorKind, IoContext, MetaId, Result, private_dir};
-
-/// Answers that wait for their proposers: more than a node has requests in progress. Those that give up leave theirs.
-const EXTENDED_ANSWERS_MAX: usize = 1 << 16;
 
 /// The key of the [`AppliedRecord`]; the state's own keys never begin with this byte.
 const RECORD: &[u8] = b"\xffapplied";
@@ -79,8 +75,6 @@ pub struct StateStore {
     cluster_time: Mutex<Timestamp>,
     feed: ChangeFeed,
     stripe_log: Mutex<StripeLog>,
-    /// The answers that a [`ProposalOutcome`] cannot carry, by log index, until their proposers take them.
-    extended_answers: Mutex<BTreeMap<u64, ExtendedResponse>>,
 }
 
 #[derive(Clone, Debug)]
@@ -99,7 +93,7 @@ struct Applier {
 /// What follows when the changes of an entry are written.
 struct EntryEffects {
     index: u64,
-    outcome: Result<ExtendedResponse>,
+    outcome: Result<MetaResponse>,
     changed: Option<RequestChanges>,
     sets_level: bool,
     changes_access: bool,
@@ -147,7 +141,6 @@ impl StateStore {
             current: RwLock::new(current),
             snapshot: Mutex::new(snapshot),
             snapshot_progress: AtomicU64::new(0),
-            extended_answers: Mutex::default(),
             cluster,
             access_rules,
             format_level,
@@ -368,30 +361,12 @@ impl StateStore {
         for (effects, _) in group.iter_mut() {
             effects.changed.take().into_iter().for_each(|changed| self.feed.push(effects.index, changed));
         }
-        for (EntryEffects { index, outcome, .. }, responder) in group.drain(..) {
+        for (EntryEffects { outcome, .. }, responder) in group.drain(..) {
             if let Some(responder) = responder {
-                responder.send(ProposalOutcome(outcome.map(|response| self.keep_extended(index, response))));
+                responder.send(ProposalOutcome(outcome));
             }
         }
         Ok(())
-    }
-
-    /// Returns an answer as a [`ProposalOutcome`] carries it, and keeps what that loses.
-    fn keep_extended(&self, index: u64, response: ExtendedResponse) -> MetaResponse {
-        if !matches!(response, ExtendedResponse::Base(_)) {
-            let mut answers = self.extended_answers.lock();
-            answers.insert(index, response.clone());
-            if answers.len() > EXTENDED_ANSWERS_MAX {
-                answers.pop_first();
-            }
-        }
-        response.into_base()
-    }
-
-    /// The whole outcome of this node's proposal with a log index.
-    pub(super) fn take_extended(&self, index: u64, ProposalOutcome(outcome): ProposalOutcome) -> ExtendedOutcome {
-        let kept = self.extended_answers.lock().remove(&index);
-        ExtendedOutcome(outcome.map(|base| kept.unwrap_or(ExtendedResponse::Base(base))))
     }
 
     /// The index of the last applied entry, and an encoder of the present state. It has a view until its last part.

@@ -55,7 +55,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use torchfs_protocol::meta::maintenance::ChangeAuthor;
-use torchfs_protocol::meta::{Command, ExtendedResponse, MetaResponse, Timestamp};
+use torchfs_protocol::meta::{Command, MetaResponse, Timestamp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{Error, ErrorKind, Result};
 
@@ -163,10 +163,6 @@ impl fmt::Debug for Proposal {
 /// The outcome of a proposal, which is sent to its proposer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProposalOutcome(pub Result<MetaResponse, Error>);
-
-/// A [`ProposalOutcome`] with the answers that `OpReply` lacks.
-#[derive(Clone, Debug)]
-pub(crate) struct ExtendedOutcome(pub Result<ExtendedResponse, Error>);
 
 fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_vec(value).map_err(|error| Error::caused(ErrorKind::Protocol, "encode", error))

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    ExtendedOp, FORMAT_LEVEL, IfExists, InternalOp, MetaOp, MetaQuery, Name, NewInode, NewKind, QueryReply, XattrMode,
+    FORMAT_LEVEL, FeatureOp, IfExists, InternalOp, MetaOp, MetaQuery, Name, NewInode, NewKind, QueryReply, XattrMode,
     XattrName,
 };
 use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId};
@@ -196,7 +196,7 @@ fn dependent_entries() -> Vec<LogEntry> {
         let op = match index {
             0 => MetaOp::Internal(InternalOp::Found { cluster: ClusterId(7), profile: Profile::DEFAULT }),
             20 => MetaOp::Internal(InternalOp::SetFormatLevel { level: FORMAT_LEVEL, release: "1".to_owned() }),
-            30 => ExtendedOp::CountEntries(100).into(),
+            30 => FeatureOp::CountEntries(100).into(),
             150 => xattr(40_000),
             _ if index.is_multiple_of(11) => xattr(index as usize * 7 % 1000),
             _ if index.is_multiple_of(3) => MetaOp::Unlink { parent, name: name(index) },

@@ -4,7 +4,7 @@
 use super::MetadataServer;
 use crate::state::{self, AllocationExpiry};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{Allocate, Allocation, AllocationOp, ExtendedOp, NodeState};
+use torchfs_protocol::meta::{Allocate, Allocation, AllocationOp, FeatureOp, NodeState};
 use torchfs_protocol::rpc::{MetaFault, MetaService};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{NodeId, ShardId};
@@ -63,6 +63,6 @@ impl MetadataServer {
     }
 
     pub(crate) async fn propose_allocation_op(&self, op: AllocationOp) -> Result<(), MetaFault> {
-        self.proposer.propose_own(ExtendedOp::Allocation(op).into()).await.map(drop)
+        self.proposer.propose_own(FeatureOp::Allocation(op).into()).await.map(drop)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::MetadataServer;
 use crate::state;
-use torchfs_protocol::meta::{ExtendedAnswer, LeaseRequest, Watch, WatchAnswer};
+use torchfs_protocol::meta::{FeatureAnswer, LeaseRequest, Watch, WatchAnswer};
 use torchfs_protocol::metrics::{META_REFUSED_LEASES, META_WATCHES};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::security::TokenId;
@@ -27,16 +27,16 @@ impl MetadataServer {
         Ok(self.shown_changes(token, watch.client, answer).await?)
     }
 
-    /// The answer to `ExtendedQuery::Changes`. The caller has passed a read barrier.
+    /// The answer to `FeatureQuery::Changes`. The caller has passed a read barrier.
     pub(super) async fn changes_now(
         &self,
         token: Option<TokenId>,
         client: ClientId,
         seen: Option<u64>,
-    ) -> Result<ExtendedAnswer> {
+    ) -> Result<FeatureAnswer> {
         let last = self.state.feed().last_change();
         let answer = self.state.feed().since(self.trusted_number(client, seen));
-        Ok(ExtendedAnswer::Changes { answer: self.shown_changes(token, client, answer).await?, last })
+        Ok(FeatureAnswer::Changes { answer: self.shown_changes(token, client, answer).await?, last })
     }
 
     /// After a restore from a backup, the numbers of lost changes are used again for other changes. So a number counts

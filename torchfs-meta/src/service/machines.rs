@@ -40,7 +40,7 @@ impl MetadataServer {
         metas
     }
 
-    /// The answer to [`ExtendedQuery::Machines`](torchfs_protocol::meta::ExtendedQuery::Machines).
+    /// The answer to [`FeatureQuery::Machines`](torchfs_protocol::meta::FeatureQuery::Machines).
     pub(super) async fn machine_health(&self) -> Result<MachineHealth> {
         let survey = self.survey().await?;
         let census = &survey.files.census;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_protocol::holder_waits::blocked_error;
 use torchfs_protocol::meta::{
-    AddedOp, Command, DelegationHolder, DelegationId, ExtendedOp, MetaOp, MetaQuery, MetaRequest, NodeState, QueryReply,
+    Command, DeferredOp, DelegationHolder, DelegationId, FeatureOp, MetaOp, MetaQuery, MetaRequest, NodeState,
+    QueryReply,
 };
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::security::TokenId;
@@ -36,8 +37,8 @@ pub(crate) struct RecallTracker {
 
 /// The directory whose delegation a request asks for.
 pub(super) fn delegated_directory(request: &MetaRequest) -> Option<InodeId> {
-    let directory = |op: &MetaOp| match op.added() {
-        Some(AddedOp::Delegate { directory, .. }) => Some(*directory),
+    let directory = |op: &MetaOp| match op.deferred() {
+        Some(DeferredOp::Delegate { directory, .. }) => Some(*directory),
         _ => None,
     };
     request.ops().iter().find_map(directory)
@@ -45,12 +46,12 @@ pub(super) fn delegated_directory(request: &MetaRequest) -> Option<InodeId> {
 
 /// Whether a request says that its sender holds appends.
 pub(super) fn holds_appends(request: &MetaRequest) -> bool {
-    request.ops().iter().any(|op| matches!(op.extended(), Some(ExtendedOp::HoldAppends { .. })))
+    request.ops().iter().any(|op| matches!(op.feature(), Some(FeatureOp::HoldAppends { .. })))
 }
 
 /// Whether a request is a sequence. With an empty one, a holder reports that it is still storing the next.
 pub(super) fn commits_queue(request: &MetaRequest) -> bool {
-    matches!(request.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. }))
+    matches!(request.ops().first().and_then(MetaOp::deferred), Some(DeferredOp::Sequence { .. }))
 }
 
 impl MetadataServer {
@@ -132,7 +133,7 @@ impl MetadataServer {
             }
         }
         if self.is_recalled(blocking.id)? == Some(false) {
-            let recall = AddedOp::RecallDelegation { delegation: blocking.id, revokes: false };
+            let recall = DeferredOp::RecallDelegation { delegation: blocking.id, revokes: false };
             self.proposer.propose_own(recall.into()).await?;
         }
         Ok(())
@@ -152,7 +153,7 @@ impl MetadataServer {
         Ok(blocked_error(blocking.ino, &holder.to_string()))
     }
 
-    /// The answer to `ExtendedQuery::Holders`.
+    /// The answer to `FeatureQuery::Holders`.
     pub(super) fn holders(&self) -> Result<Vec<DelegationHolder>> {
         let view = self.state.view()?;
         let (mut all, of_appends) = (state::delegations(&*view)?, state::holders_of_appends(&*view)?);
@@ -170,7 +171,7 @@ impl MetadataServer {
         for (DelegationStatus { client, id, .. }, fault) in expired {
             let holder = self.recalls.lock().holders.describe(client);
             info!(%client, "{holder} {fault}, and loses its delegation");
-            self.proposer.propose_own(AddedOp::RecallDelegation { delegation: id, revokes: true }.into()).await?;
+            self.proposer.propose_own(DeferredOp::RecallDelegation { delegation: id, revokes: true }.into()).await?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
-use torchfs_protocol::meta::{ExtendedOp, FORMAT_LEVEL_0_8, NodeRecord, NodeState};
+use torchfs_protocol::meta::{FORMAT_LEVEL_14, FeatureOp, NodeRecord, NodeState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{Error, ErrorKind, NodeUuid, Result};
@@ -42,7 +42,7 @@ impl MetadataServer {
         if let Some(tokens) = lost {
             revoked.extend(&tokens);
             let recover = MaintenanceOp::RecoverRevocations { node, tokens };
-            self.proposer.propose_own(ExtendedOp::Maintenance(recover).into()).await?;
+            self.proposer.propose_own(FeatureOp::Maintenance(recover).into()).await?;
         }
         Ok(revoked.into_iter().collect())
     }
@@ -54,8 +54,7 @@ impl MetadataServer {
     /// `Unavailable`, which clients retry.
     pub(super) async fn wait_for_stored_revocation(&self, token: TokenId) -> Result<()> {
         let began = Instant::now();
-        if self.state.format_level() < FORMAT_LEVEL_0_8
-            || self.state.access_rules().borrow().allows_plain != Some(false)
+        if self.state.format_level() < FORMAT_LEVEL_14 || self.state.access_rules().borrow().allows_plain != Some(false)
         {
             return Ok(());
         }

@@ -8,9 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
-    HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, OpenFilesReport, QueryReply, Watch,
-    WatchAnswer,
+    Allocate, Allocation, Command, FeatureOp, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery,
+    MetaResponse, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use torchfs_protocol::rpc::{ConnectedClient, MetaFault, MetaService, Peer};
 use torchfs_protocol::security::{
@@ -41,7 +40,7 @@ impl ScopedService {
         if state::scope_of(&*self.server.state.view()?, self.token)?.is_empty() {
             self.server.read_barrier().await?;
             if state::restored_backup(&*self.server.state.view()?)?.is_some() {
-                let recover = ExtendedOp::RecoverScope(self.token, self.certified.clone());
+                let recover = FeatureOp::RecoverScope(self.token, self.certified.clone());
                 Box::pin(self.server.proposer.propose_own(recover.into())).await?;
             }
         }
@@ -53,16 +52,7 @@ impl ScopedService {
 #[async_trait]
 #[warn(clippy::missing_trait_methods)]
 impl MetaService for ScopedService {
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
-        self.recover_scope().await?;
-        self.server.apply_in_scope((Some(self.token), None), command).await
-    }
-
-    async fn apply_from(&self, author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn apply(&self, author: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault> {
         self.recover_scope().await?;
         self.server.apply_in_scope((Some(self.token), Some(author)), command).await
     }
@@ -81,11 +71,6 @@ impl MetaService for ScopedService {
             _ => {}
         }
         Ok(reply)
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
-        self.recover_scope().await?;
-        self.server.query_extended_in_scope(Some(self.token), query).await
     }
 
     async fn watch(&self, watch: Watch) -> Result<WatchAnswer, MetaFault> {

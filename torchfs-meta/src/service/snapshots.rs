@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_protocol::meta::{ExtendedAnswer, MetaOp, SnapshotAnswer, SnapshotState};
+use torchfs_protocol::meta::{FeatureAnswer, MetaOp, SnapshotAnswer, SnapshotState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{Error, ErrorKind, Result};
 use tracing::debug;
@@ -34,8 +34,8 @@ impl MetadataServer {
     }
 
     /// If a snapshot is ready, waits until no client's cache can lack its name.
-    pub(super) async fn announce_if_ready(&self, term: u64, answer: &ExtendedAnswer) -> Result<(), MetaFault> {
-        if let ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) = answer
+    pub(super) async fn announce_if_ready(&self, term: u64, answer: &FeatureAnswer) -> Result<(), MetaFault> {
+        if let FeatureAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) = answer
             && found.iter().any(|snapshot| snapshot.state == SnapshotState::Ready)
         {
             // The state has a change a moment before the feed. A barrier ends after both.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
 use torchfs_protocol::meta::tolerance::{ToleranceChange, ToleranceReport, ToleranceTable};
-use torchfs_protocol::meta::{ExtendedOp, NodeState};
+use torchfs_protocol::meta::{FeatureOp, NodeState};
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::{Error, NodeId, Result};
 
@@ -71,6 +71,6 @@ impl MetadataServer {
     pub(super) async fn store_tolerances(&self, table: Option<ToleranceTable>) -> Result<(), MetaFault> {
         let Some(table) = table else { return Ok(()) };
         let store = MaintenanceOp::StoreTolerances(table);
-        self.proposer.propose_own(ExtendedOp::Maintenance(store).into()).await.map(drop)
+        self.proposer.propose_own(FeatureOp::Maintenance(store).into()).await.map(drop)
     }
 }

@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 
 fn machine() -> Machine {
     let mut machine = Machine::founded();
-    machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+    machine.run(FeatureOp::CountEntries(1).into()).expect("counts");
     (1..=6).for_each(|node| machine.set_node(node, NodeState::Up));
     machine
 }
@@ -29,33 +29,33 @@ impl Machine {
 
     fn limited_directory(&mut self, parent: InodeId, name: &str, bytes: Option<u64>) -> InodeId {
         let ino = self.directory(parent, name);
-        self.run(ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, None), path: name.into() }.into()).expect("sets");
+        self.run(FeatureOp::SetQuota { ino, quota: Quota::new(bytes, None), path: name.into() }.into()).expect("sets");
         ino
     }
 
     fn writer_of(&mut self, directories: &[InodeId]) -> TokenId {
         let (new, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), Duration::from_secs(3600));
         let (token, scope) = (new.id, directories.iter().map(|&ino| ScopeDirectory::writable(ino, "/d".into())));
-        self.run(ExtendedOp::CreateToken(new, TokenDescription::new(None, scope.collect())).into()).expect("creates");
+        self.run(FeatureOp::CreateToken(new, TokenDescription::new(None, scope.collect())).into()).expect("creates");
         token
     }
 
     fn allocate(&mut self, token: TokenId, stripe: u64) -> Result<()> {
         let stripes = vec![Allocation { stripe: StripeId(stripe), nodes: (1..=6).map(NodeId).collect() }];
         let op = AllocationOp::Record { token, profile: Profile::DEFAULT, shard_bytes: SHARD_BYTES, stripes };
-        self.run(ExtendedOp::Allocation(op).into()).map(drop)
+        self.run(FeatureOp::Allocation(op).into()).map(drop)
     }
 
     fn run_with_token(&mut self, token: Option<TokenId>, op: MetaOp) -> Result<()> {
         let command = self.command(op);
-        let (batch, answer) = apply_extended(&self.kv, time(self.now).into(), token, &command).expect("is sound");
+        let (batch, answer) = apply_from(&self.kv, time(self.now).into(), (token, None), &command).expect("is sound");
         self.kv.write(batch, Durability::Process).expect("writes");
         self.sound();
         answer.map(drop)
     }
 
     fn release(&mut self, token: Option<TokenId>, stripe: u64, cause: ReleaseCause) {
-        let op = ExtendedOp::Allocation(AllocationOp::Release(vec![(StripeId(stripe), cause)]));
+        let op = FeatureOp::Allocation(AllocationOp::Release(vec![(StripeId(stripe), cause)]));
         self.run_with_token(token, op.into()).expect("releases");
     }
 
@@ -76,7 +76,7 @@ impl Machine {
         let (node, shards) = (NodeId(node), given_up_shards(&self.kv, NodeId(node), 512).expect("reads"));
         assert_eq!(finished_deletions(&self.kv, node, &shards[..5]).expect("reads"), [], "one shard is left");
         let stripes = finished_deletions(&self.kv, node, &shards).expect("reads");
-        self.run_with_token(None, ExtendedOp::Allocation(AllocationOp::Deleted { node, stripes }).into())
+        self.run_with_token(None, FeatureOp::Allocation(AllocationOp::Deleted { node, stripes }).into())
             .expect("notes");
     }
 }
@@ -95,7 +95,7 @@ fn a_client_gives_up_only_uncommitted_stripes_of_its_own_token() {
     assert_eq!(machine.commit_stripe(own, directory, 3), Err(ErrorKind::Stale));
     assert_eq!(machine.commit_stripe(other, directory, 2), Err(ErrorKind::Stale));
     assert_eq!(machine.commit_stripe(own, directory, 2), Ok(()));
-    let expire = ExtendedOp::Allocation(AllocationOp::Expire(vec![StripeId(1), StripeId(2)]));
+    let expire = FeatureOp::Allocation(AllocationOp::Expire(vec![StripeId(1), StripeId(2)]));
     machine.run_with_token(None, expire.into()).expect("passes over them");
     assert_eq!(machine.given_up(), [3]);
 }
@@ -169,7 +169,7 @@ fn hashes_of_files_come_only_from_the_writer_of_a_stripe_and_end_with_it() {
     let (own, other) = (machine.writer_of(&[directory]), machine.writer_of(&[directory]));
     let table = |byte| torchfs_protocol::integrity::FileHashes::of(&[(0, vec![byte; 2000].into())]);
     let record = |machine: &mut Machine, token, stripe, byte| {
-        let op = ExtendedOp::RecordFileHashes(StripeId(stripe), table(byte));
+        let op = FeatureOp::RecordFileHashes(StripeId(stripe), table(byte));
         machine.run_with_token(token, op.into()).expect("passes over what it refuses");
     };
     let stored = |machine: &Machine| {

@@ -10,7 +10,7 @@ use super::tx::{Tx, TxResult, broken, encode, fail};
 use crate::kv::KvRead;
 use std::ops::Range;
 use std::time::Duration;
-use torchfs_protocol::meta::{Command, ExtendedResponse, StoredOutcome, Timestamp};
+use torchfs_protocol::meta::{Command, MetaResponse, StoredOutcome, Timestamp};
 use torchfs_protocol::{ClientId, ErrorKind, RequestId, Result};
 
 /// The accuracy of the time at which a client was last heard of. It saves a write per request.
@@ -42,7 +42,7 @@ pub fn is_answered(view: &dyn KvRead, request: RequestId) -> Result<bool> {
 }
 
 /// The stored answer to this request, if there is one.
-pub(super) fn recall(tx: &Tx<'_>, command: &Command) -> TxResult<Option<Result<ExtendedResponse>>> {
+pub(super) fn recall(tx: &Tx<'_>, command: &Command) -> TxResult<Option<Result<MetaResponse>>> {
     let request = command.request;
     if let Some(stored) = tx.get::<StoredOutcome>(&keys::answer(request.client, request.sequence))? {
         return Ok(Some(stored.into_outcome(&command.op)));
@@ -60,7 +60,7 @@ pub(super) fn remember(
     tx: &mut Tx<'_>,
     time: Timestamp,
     command: &Command,
-    answer: &Result<ExtendedResponse>,
+    answer: &Result<MetaResponse>,
 ) -> TxResult<()> {
     let RequestId { client, sequence } = command.request;
     let known: Option<ClientRecord> = tx.get(&keys::client(client))?;

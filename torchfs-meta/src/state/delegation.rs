@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AddedOp, Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, MetaOp, MetaRequest,
+    Attr, ChangedObject, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, DelegationId, MetaOp, MetaRequest,
     RESERVED_INODES, Timestamp, WriteBackSetting,
 };
 use torchfs_protocol::security::TokenId;
@@ -93,7 +93,7 @@ pub(super) fn check_names(tx: &Tx<'_>, directory: InodeId) -> TxResult<()> {
 pub(super) fn blocking(tx: &Tx<'_>, request: &MetaRequest) -> TxResult<Option<BlockingDelegation>> {
     let others = of_others(tx)?;
     // A sequence changes only its sender's names. If it waited, two holders could wait for each other.
-    let is_sequence = matches!(request.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. }));
+    let is_sequence = matches!(request.ops().first().and_then(MetaOp::deferred), Some(DeferredOp::Sequence { .. }));
     if others.is_empty() || is_sequence {
         return Ok(None);
     }
@@ -185,7 +185,7 @@ fn put_own(tx: &mut Tx<'_>, record: DelegationRecord) -> TxResult<()> {
     put_table(tx, &table)
 }
 
-/// See [`AddedOp::Delegate`].
+/// See [`DeferredOp::Delegate`].
 pub(super) fn delegate(
     tx: &mut Tx<'_>,
     times: EntryTimes,
@@ -222,7 +222,7 @@ pub(super) fn delegate(
     Ok(inode.attr(directory))
 }
 
-/// See [`AddedOp::ReserveInodes`]. Returns the first number.
+/// See [`DeferredOp::ReserveInodes`]. Returns the first number.
 pub(super) fn reserve_inodes(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<u64> {
     let mut record = own(tx, id)?;
     let first = edit_counters(tx, |counters| {
@@ -239,7 +239,7 @@ pub(super) fn give_back(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
     end(tx, |client, own| Some(client) == sender && own.number <= id.number)
 }
 
-/// See [`AddedOp::RecallDelegation`].
+/// See [`DeferredOp::RecallDelegation`].
 pub(super) fn recall(tx: &mut Tx<'_>, id: DelegationId) -> TxResult<()> {
     if exists(tx, id)? { tx.put(keys::recall(id.notice), &()) } else { Ok(()) }
 }
@@ -258,14 +258,14 @@ pub(super) fn end(tx: &mut Tx<'_>, is_chosen: impl Fn(ClientId, DelegationId) ->
     put_table(tx, &kept)
 }
 
-/// See [`AddedOp::SetWriteBack`].
+/// See [`DeferredOp::SetWriteBack`].
 pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<bool>) -> TxResult<()> {
     inode::changeable_directory(tx, ino)?;
     recall_in_tree(tx, ino)?;
     WRITE_BACK.set(tx, ino, write_back)
 }
 
-/// See [`AddedQuery::WriteBack`](torchfs_protocol::meta::AddedQuery::WriteBack). It is off for an unknown inode:
+/// See [`FeatureQuery::WriteBack`](torchfs_protocol::meta::FeatureQuery::WriteBack). It is off for an unknown inode:
 /// `NotFound` is the answer of releases without write-back.
 pub(super) fn setting(tx: &Tx<'_>, ino: InodeId) -> TxResult<WriteBackSetting> {
     let mut setting = WriteBackSetting::default();

@@ -6,7 +6,7 @@ use crate::kv::{Durability, Kv};
 use torchfs_corpus::Corpus;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AttrChange, DelegationId, ExtendedQuery, FileKind, IfExists, MetaQuery, NewInode, NewKind, ORIGIN_OBJECTS_MAX,
+    AttrChange, DelegationId, FeatureQuery, FileKind, IfExists, MetaQuery, NewInode, NewKind, ORIGIN_OBJECTS_MAX,
     OriginObjectId, QueryReply, Quota, RESERVED_INODES, RenameMode, RestoredBackup, SequenceStep,
 };
 use torchfs_protocol::{ClientId, MetaId, RequestId, Version};
@@ -37,7 +37,7 @@ impl DelegatedState {
             let (parent, inode) = (InodeId::ROOT, NewInode { kind: NewKind::Directory, ..file() });
             let op = MetaOp::Create { parent, name: name(text), inode, if_exists: IfExists::Fail, content: None };
             let ino = machine.run(op).expect("creates").attr().expect("an inode").ino;
-            machine.run(AddedOp::SetWriteBack { ino, write_back: Some(true) }.into()).expect("sets");
+            machine.run(DeferredOp::SetWriteBack { ino, write_back: Some(true) }.into()).expect("sets");
             ino
         });
         let mut state = DelegatedState { machine, requests: 0, held, free, reserved: 0 };
@@ -58,13 +58,13 @@ impl DelegatedState {
         answer
     }
 
-    fn run(&mut self, op: AddedOp) -> Result<OpReply> {
+    fn run(&mut self, op: DeferredOp) -> Result<OpReply> {
         self.send(MetaRequest::Single(op.into()))?.into_single()
     }
 
     fn reserve(&mut self, id: DelegationId) -> Result<u64> {
-        match self.run(AddedOp::ReserveInodes(id))? {
-            OpReply::Stripes(first) => Ok(first.0),
+        match self.run(DeferredOp::ReserveInodes(id))? {
+            OpReply::ReservedInodes(first) => Ok(first.0),
             reply => panic!("{reply:?}"),
         }
     }
@@ -93,19 +93,19 @@ impl DelegatedState {
     }
 
     fn recall(&mut self, delegation: DelegationId, revokes: bool) {
-        self.machine.run(AddedOp::RecallDelegation { delegation, revokes }.into()).expect("recalls");
+        self.machine.run(DeferredOp::RecallDelegation { delegation, revokes }.into()).expect("recalls");
         self.machine.sound();
     }
 }
 
-fn delegate(delegation: DelegationId, is_new: bool, directory: InodeId) -> AddedOp {
-    AddedOp::Delegate { delegation, is_new, directory, time: time(100) }
+fn delegate(delegation: DelegationId, is_new: bool, directory: InodeId) -> DeferredOp {
+    DeferredOp::Delegate { delegation, is_new, directory, time: time(100) }
 }
 
 fn sequence_of(delegation: DelegationId, ops: Vec<ShownOp>, is_last: bool) -> MetaRequest {
     let (mut ops, steps): (Vec<MetaOp>, Vec<SequenceStep>) =
         ops.into_iter().map(|(op, shown)| (op, SequenceStep { time: time(90), shown })).unzip();
-    ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
+    ops.insert(0, DeferredOp::Sequence { delegation, steps, is_last }.into());
     MetaRequest::Batch(ops)
 }
 
@@ -200,7 +200,7 @@ fn a_sequence_changes_only_what_is_delegated() {
     for op in forbidden {
         assert_eq!(state.refusal(FIRST, vec![op.clone()]), ErrorKind::InvalidInput, "{op:?}");
     }
-    let no_steps = AddedOp::Sequence { delegation: FIRST, steps: Vec::new(), is_last: false };
+    let no_steps = DeferredOp::Sequence { delegation: FIRST, steps: Vec::new(), is_last: false };
     let uneven = MetaRequest::Batch(vec![no_steps.clone().into(), chmod(held)]);
     assert_eq!(state.send(uneven).expect_err("lacks a step").kind(), ErrorKind::InvalidInput);
     assert_eq!(state.run(no_steps).expect_err("is no batch").kind(), ErrorKind::InvalidInput);
@@ -209,7 +209,7 @@ fn a_sequence_changes_only_what_is_delegated() {
 #[test]
 fn only_directories_with_write_back_are_delegated_to_clients_with_a_right_clock() {
     let mut state = DelegatedState::new();
-    let late = AddedOp::Delegate { delegation: FIRST, is_new: false, directory: state.free, time: time(161) };
+    let late = DeferredOp::Delegate { delegation: FIRST, is_new: false, directory: state.free, time: time(161) };
     for op in [delegate(FIRST, false, InodeId::ROOT), late] {
         assert_eq!(state.run(op).expect_err("is refused").kind(), ErrorKind::Conflict);
     }
@@ -239,8 +239,8 @@ fn a_recalled_holder_commits_and_a_revoked_one_does_not() {
 fn a_setting_recalls_only_the_delegations_that_inherit_it() {
     let settings: [fn(InodeId) -> MetaOp; 3] = [
         |ino| MetaOp::SetProfile { ino, profile: None },
-        |ino| AddedOp::SetWriteBack { ino, write_back: Some(false) }.into(),
-        |ino| ExtendedOp::SetQuota { ino, quota: Quota::new(Some(1 << 40), None), path: "/d".into() }.into(),
+        |ino| DeferredOp::SetWriteBack { ino, write_back: Some(false) }.into(),
+        |ino| FeatureOp::SetQuota { ino, quota: Quota::new(Some(1 << 40), None), path: "/d".into() }.into(),
     ];
     for setting in settings {
         let mut state = DelegatedState::new();
@@ -281,21 +281,21 @@ fn late_requests_do_not_affect_the_next_delegation() {
     let mut state = DelegatedState::new();
     let (held, queued) = (state.held, state.new_file("a", 0));
     state.run(delegate(SECOND, true, held)).expect("replaces the first");
-    state.run(AddedOp::ReturnDelegation(FIRST)).expect("does nothing");
+    state.run(DeferredOp::ReturnDelegation(FIRST)).expect("does nothing");
     state.recall(FIRST, false);
     state.recall(FIRST, true);
     assert_eq!(state.run(delegate(FIRST, true, held)).expect_err("is late").kind(), ErrorKind::Stale);
     assert_eq!(state.refusal(FIRST, vec![queued.clone()]), ErrorKind::Stale);
     assert_eq!(state.refusal(SECOND, vec![queued]), ErrorKind::InvalidInput, "the numbers ended with the first");
-    state.machine.run(AddedOp::ReturnDelegation(SECOND).into()).expect("does nothing for another client");
+    state.machine.run(DeferredOp::ReturnDelegation(SECOND).into()).expect("does nothing for another client");
     assert_eq!(state.table(), [(SECOND, false)]);
-    state.run(AddedOp::ReturnDelegation(SECOND)).expect("returns");
+    state.run(DeferredOp::ReturnDelegation(SECOND)).expect("returns");
     assert_eq!(state.table(), []);
 }
 
 #[test]
 fn a_change_of_settings_recalls_every_delegation() {
-    let write_back: MetaOp = AddedOp::SetWriteBack { ino: InodeId::ROOT, write_back: Some(false) }.into();
+    let write_back: MetaOp = DeferredOp::SetWriteBack { ino: InodeId::ROOT, write_back: Some(false) }.into();
     for op in [write_back, MetaOp::SetProfile { ino: InodeId::ROOT, profile: Some(Profile::DEFAULT) }] {
         let mut state = DelegatedState::new();
         state.machine.run(op).expect("sets");
@@ -346,7 +346,7 @@ fn other_clients_wait_and_can_repeat_their_requests() {
     }
     assert!(state.attr(held).is_some(), "attributes do not wait");
 
-    state.run(AddedOp::ReturnDelegation(FIRST)).expect("returns");
+    state.run(DeferredOp::ReturnDelegation(FIRST)).expect("returns");
     for command in &commands {
         state.machine.send(command).expect("the same request succeeds");
     }
@@ -356,32 +356,36 @@ fn other_clients_wait_and_can_repeat_their_requests() {
 #[test]
 fn a_repeated_reservation_gets_the_same_numbers() {
     let mut state = DelegatedState::new();
-    let command = state.command(MetaRequest::Single(AddedOp::ReserveInodes(FIRST).into()));
+    let command = state.command(MetaRequest::Single(DeferredOp::ReserveInodes(FIRST).into()));
     for _ in 0..2 {
-        let (batch, outcome) = apply_extended(&state.machine.kv, time(100).into(), None, &command).expect("is sound");
-        assert_eq!(outcome, Ok(ExtendedResponse::ReservedInodes(InodeId(state.reserved + RESERVED_INODES))));
+        let (batch, outcome) =
+            apply_from(&state.machine.kv, time(100).into(), (None, None), &command).expect("is sound");
+        assert_eq!(
+            outcome,
+            Ok(MetaResponse::Single(OpReply::ReservedInodes(InodeId(state.reserved + RESERVED_INODES))))
+        );
         state.machine.kv.write(batch, Durability::Process).expect("writes");
     }
 }
 
 #[test]
-fn no_bytes_in_an_extended_query_crash_a_metadata_node() {
+fn no_bytes_in_the_query_of_a_feature_crash_a_metadata_node() {
     let state = DelegatedState::new();
-    let answer = |query: &ExtendedQuery| query_extended(&state.machine.kv, None, query).map_err(|error| error.kind());
-    let names = |query| ExtendedQuery::Names { holder: HOLDER, query };
-    let objects = |count| ExtendedQuery::OriginObjects(vec![OriginObjectId(1); count]);
+    let answer = |query: &FeatureQuery| query_feature(&state.machine.kv, None, query).map_err(|error| error.kind());
+    let names = |query| FeatureQuery::Names { holder: HOLDER, query };
+    let objects = |count| FeatureQuery::OriginObjects(vec![OriginObjectId(1); count]);
     assert_eq!(answer(&names(MetaQuery::Open(state.held))), Err(ErrorKind::InvalidInput));
     assert_eq!(answer(&objects(ORIGIN_OBJECTS_MAX + 1)), Err(ErrorKind::InvalidInput));
     let queries = [
         names(MetaQuery::List { ino: state.held, after: None, limit: 10, extents: true }),
         names(MetaQuery::Resolve { from: InodeId::ROOT, path: b"held/own".to_vec(), follow: true }),
         objects(ORIGIN_OBJECTS_MAX),
-        ExtendedQuery::WriteBack(state.held),
-        ExtendedQuery::IsDelegated(FIRST),
+        FeatureQuery::WriteBack(state.held),
+        FeatureQuery::IsDelegated(FIRST),
     ];
     assert!(queries.iter().all(|query| answer(query).is_ok()), "the originals are valid");
     let inputs = queries.iter().map(|query| postcard::to_vec(query).expect("encodes"));
-    Corpus::of("extended_query", inputs).fuzz(|bytes| drop(postcard::from_bytes(bytes).map(|query| answer(&query))));
+    Corpus::of("feature_query", inputs).fuzz(|bytes| drop(postcard::from_bytes(bytes).map(|query| answer(&query))));
 }
 
 #[test]
@@ -407,11 +411,11 @@ fn no_bytes_from_a_holder_crash_a_metadata_node() {
         (unlink(held, "moved"), None),
     ];
     let singles = [
-        AddedOp::SetWriteBack { ino: held, write_back: None },
+        DeferredOp::SetWriteBack { ino: held, write_back: None },
         delegate(SECOND, true, state.free),
-        AddedOp::ReserveInodes(FIRST),
-        AddedOp::ReturnDelegation(FIRST),
-        AddedOp::RecallDelegation { delegation: FIRST, revokes: true },
+        DeferredOp::ReserveInodes(FIRST),
+        DeferredOp::ReturnDelegation(FIRST),
+        DeferredOp::RecallDelegation { delegation: FIRST, revokes: true },
     ];
     let requests = singles.map(|op| MetaRequest::Single(op.into())).into_iter().chain([sequence_of(FIRST, ops, true)]);
     let commands: Vec<Command> = requests.map(|request| state.command(request)).collect();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::meta::maintenance::{BackupStep, MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
 use torchfs_protocol::meta::moves::StripeFate;
-use torchfs_protocol::meta::{ContentChange, ExtendedAnswer, ExtendedQuery, NodeState};
+use torchfs_protocol::meta::{ContentChange, FeatureAnswer, FeatureQuery, NodeState};
 use torchfs_protocol::{NodeId, ShardId, StripeId};
 
 impl Machine {
@@ -22,13 +22,13 @@ impl Machine {
     }
 
     pub(super) fn maintain(&mut self, op: MaintenanceOp) {
-        self.run(ExtendedOp::Maintenance(op).into()).expect("applies");
+        self.run(FeatureOp::Maintenance(op).into()).expect("applies");
     }
 
     pub(super) fn fate(&self, token: Option<TokenId>, id: u64, hash: Option<ShardHash>) -> StripeFate {
-        let query = ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(vec![(StripeId(id), hash)]));
-        match query_extended(&self.kv, token, &query) {
-            Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::StripeFates(mut fates))) => fates.remove(0),
+        let query = FeatureQuery::Maintenance(MaintenanceQuery::StripeFates(vec![(StripeId(id), hash)]));
+        match query_feature(&self.kv, token, &query) {
+            Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::StripeFates(mut fates))) => fates.remove(0),
             other => panic!("{other:?}"),
         }
     }
@@ -54,8 +54,7 @@ fn no_file_moves_onto_a_stripe_with_fewer_good_shards() {
 
         let file = machine.stored(InodeId::ROOT, "separated", one_stripe(3, 0, BYTES));
         let change = one_stripe(2, 0, BYTES);
-        let separated =
-            machine.run(ExtendedOp::SeparateExtents { ino: file.ino, version: file.version, change }.into());
+        let separated = machine.run(FeatureOp::SeparateExtents { ino: file.ino, version: file.version, change }.into());
         // The node that is down has the first shard.
         let missing = new_bad.max(is_down.into());
         assert_eq!(separated.is_ok(), missing <= 1, "{new_bad} {is_down}");

@@ -58,7 +58,7 @@ pub(super) fn expire(tx: &mut Tx<'_>, horizon: StripeId) -> TxResult<()> {
     expired.iter().filter_map(|(key, _)| keys::last_number(key)).try_for_each(|id| forget(tx, StripeId(id)))
 }
 
-/// See [`ExtendedQuery::FileHashes`](torchfs_protocol::meta::ExtendedQuery::FileHashes).
+/// See [`FeatureQuery::FileHashes`](torchfs_protocol::meta::FeatureQuery::FileHashes).
 pub(super) fn of_stripes(tx: &Tx<'_>, stripes: &[(StripeId, ShardHash)]) -> TxResult<Vec<FileHashes>> {
     let (mut tables, mut files) = (Vec::new(), 0);
     for (id, given) in stripes.iter().take(STRIPES_MAX) {

@@ -10,7 +10,7 @@ use torchfs_protocol::meta::publish::REVERTED_ATTRIBUTE;
 use torchfs_protocol::meta::{Attr, IfExists, NewInode, NewKind, OriginObject, OriginObjectId, XattrMode, XattrName};
 use torchfs_protocol::{ErrorKind, InodeId, Version};
 
-/// See [`AddedOp::CreateLazy`](torchfs_protocol::meta::AddedOp::CreateLazy).
+/// See [`DeferredOp::CreateLazy`](torchfs_protocol::meta::DeferredOp::CreateLazy).
 pub(super) fn create(
     tx: &mut Tx<'_>,
     times: EntryTimes,
@@ -50,7 +50,7 @@ pub(super) fn create(
     Ok(inode::get_named(tx, attr.ino)?.attr(attr.ino))
 }
 
-/// See [`ExtendedOp::RevertToOrigin`](torchfs_protocol::meta::ExtendedOp::RevertToOrigin).
+/// See [`FeatureOp::RevertToOrigin`](torchfs_protocol::meta::FeatureOp::RevertToOrigin).
 pub(super) fn revert(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, version: Version) -> TxResult<Attr> {
     let file = inode::get(tx, ino)?;
     inode::require_file(ino, &file)?;
@@ -85,14 +85,14 @@ pub(super) fn revert(tx: &mut Tx<'_>, times: EntryTimes, ino: InodeId, version: 
 mod tests {
     use super::super::state_test::{Machine, file, name, one_stripe};
     use super::*;
-    use torchfs_protocol::meta::{AddedOp, ContentChange, ExtendedOp, InternalOp, MetaOp, OriginRecord};
+    use torchfs_protocol::meta::{ContentChange, DeferredOp, FeatureOp, InternalOp, MetaOp, OriginRecord};
 
     fn lazy(machine: &mut Machine, text: &str, size: u64) -> MetaOp {
         let origin = OriginRecord::new("s3://bucket", "");
         let object = OriginObject::new(origin.id(), text, size);
-        machine.run(AddedOp::CreateOrigin(origin).into()).expect("creates the origin");
+        machine.run(DeferredOp::CreateOrigin(origin).into()).expect("creates the origin");
         let (parent, if_exists) = (InodeId::ROOT, IfExists::Fail);
-        AddedOp::CreateLazy { parent, name: name(text), inode: file(), if_exists, object, xattr: None }.into()
+        DeferredOp::CreateLazy { parent, name: name(text), inode: file(), if_exists, object, xattr: None }.into()
     }
 
     fn records(machine: &Machine) -> usize {
@@ -126,7 +126,7 @@ mod tests {
         let mut machine = Machine::founded();
         let create = lazy(&mut machine, "a", 5000);
         let ino = machine.run(create).expect("creates").attr().expect("an inode").ino;
-        let revert = |version| MetaOp::from(ExtendedOp::RevertToOrigin { ino, version: Version(version) });
+        let revert = |version| MetaOp::from(FeatureOp::RevertToOrigin { ino, version: Version(version) });
         for version in [1, 2] {
             let change = one_stripe(version, 0, 1000);
             machine.run(MetaOp::MoveExtents { ino, version: Version(version), change }).expect("fills");

@@ -142,7 +142,7 @@ pub(crate) use move_search::MoveSearch;
 pub use parity::are_stripes_counted;
 pub use query::query;
 #[doc(hidden)]
-pub use query::query_extended;
+pub use query::query_feature;
 pub(crate) use query::{query_in_scope, query_names};
 pub(crate) use reclaim::{UnrestorableInode, deleted_on, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
@@ -173,8 +173,8 @@ use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::publish::PublishOp;
 use torchfs_protocol::meta::{
-    AddedOp, Attr, ChangedObject, Command, ExtendedOp, ExtendedResponse, InternalOp, MetaOp, MetaRequest, MetaResponse,
-    OpReply, SnapshotOp, Timestamp,
+    Attr, ChangedObject, Command, DeferredOp, FeatureOp, InternalOp, MetaOp, MetaRequest, MetaResponse, OpReply,
+    SnapshotOp, Timestamp,
 };
 use torchfs_protocol::security::{SecurityOp, TokenId};
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result};
@@ -210,27 +210,16 @@ impl From<Timestamp> for EntryTimes {
 /// # Errors
 /// If the store fails or holds an invalid record. No further command may be applied then.
 pub fn apply(view: &dyn KvRead, times: EntryTimes, command: &Command) -> Result<(WriteBatch, Result<MetaResponse>)> {
-    let (batch, outcome) = apply_extended(view, times, None, command)?;
-    Ok((batch, outcome.map(ExtendedResponse::into_base)))
+    apply_from(view, times, (None, None), command)
 }
 
-/// [`apply`] with the answers that [`OpReply`] lacks. If a token is given, the command is limited to its scope.
-pub(crate) fn apply_extended(
-    view: &dyn KvRead,
-    times: EntryTimes,
-    token: Option<TokenId>,
-    command: &Command,
-) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
-    apply_from(view, times, (token, None), command)
-}
-
-/// [`apply_extended`] with the author of the command, whom the versions that it ends remember.
+/// [`apply`] within the scope of a token, and with the author whom the versions that the command ends remember.
 pub(crate) fn apply_from(
     view: &dyn KvRead,
     times: EntryTimes,
     (token, author): (Option<TokenId>, Option<ChangeAuthor>),
     command: &Command,
-) -> Result<(WriteBatch, Result<ExtendedResponse>)> {
+) -> Result<(WriteBatch, Result<MetaResponse>)> {
     let mut tx = Tx::new(view);
     (tx.now, tx.author) = (times.cluster, author);
     scope::enter(&mut tx, token)?;
@@ -262,7 +251,7 @@ pub fn changes(batch: &WriteBatch) -> Vec<ChangedObject> {
     changes
 }
 
-fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult<Result<ExtendedResponse>> {
+fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult<Result<MetaResponse>> {
     let is_first = matches!(
         command.op,
         MetaRequest::Single(MetaOp::Internal(InternalOp::Found { .. } | InternalOp::SetFormatLevel { .. }))
@@ -279,11 +268,8 @@ fn apply_once(tx: &mut Tx<'_>, times: EntryTimes, command: &Command) -> TxResult
         return Err(blocking.error().into());
     }
     let answer = match &command.op {
-        MetaRequest::Single(op) => match op.extended() {
-            Some(op) => or_rollback(tx, |tx| tracked(tx, OnExcess::Refuse, |tx| run_extended(tx, times, op)))?,
-            None => attempt(tx, times, op)?.map(ExtendedResponse::from),
-        },
-        MetaRequest::Batch(ops) => batch(tx, times, ops)?.map(ExtendedResponse::Base),
+        MetaRequest::Single(op) => attempt(tx, op, |tx| run(tx, times, op))?.map(MetaResponse::Single),
+        MetaRequest::Batch(ops) => batch(tx, times, ops)?,
     };
     tree_totals::write(tx)?;
     dedup::remember(tx, times.cluster, command, &answer)?;
@@ -304,13 +290,18 @@ fn batch(tx: &mut Tx<'_>, times: EntryTimes, ops: &[MetaOp]) -> TxResult<Result<
         }
         return Ok(response);
     }
-    let answers = ops.iter().map(|op| attempt(tx, times, op)).collect::<TxResult<Vec<_>>>()?;
+    let answers =
+        ops.iter().map(|op| attempt(tx, op, |tx| run_in_batch(tx, times, op))).collect::<TxResult<Vec<_>>>()?;
     Ok(Ok(MetaResponse::Batch(answers)))
 }
 
-fn attempt(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<Result<OpReply>> {
+fn attempt(
+    tx: &mut Tx<'_>,
+    op: &MetaOp,
+    run: impl FnOnce(&mut Tx<'_>) -> TxResult<OpReply>,
+) -> TxResult<Result<OpReply>> {
     let on_excess = if matches!(op, MetaOp::Unlink { .. }) { OnExcess::Accept } else { OnExcess::Refuse };
-    or_rollback(tx, |tx| tracked(tx, on_excess, |tx| run(tx, times, op)))
+    or_rollback(tx, |tx| tracked(tx, on_excess, run))
 }
 
 fn tracked<T>(tx: &mut Tx<'_>, on_excess: OnExcess, work: impl FnOnce(&mut Tx<'_>) -> TxResult<T>) -> TxResult<T> {
@@ -338,6 +329,16 @@ fn shortened(error: Error) -> Error {
     }
     let beginning: String = text.chars().take(ERROR_CHARS_MAX).collect();
     Error::new(error.kind(), format!("{beginning}...")).with_detail(error.detail())
+}
+
+fn run_in_batch(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
+    match op.feature() {
+        // Its changes must be alone in their entry: see `changes`.
+        Some(FeatureOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))) => {
+            fail(ErrorKind::InvalidInput, "a step of a snapshot cannot be part of a batch")
+        }
+        _ => run(tx, times, op).map(OpReply::into_short),
+    }
 }
 
 fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
@@ -377,14 +378,10 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
             delegation::recall_in_tree(tx, *ino)?;
             inode::set_profile(tx, times, *ino, *profile).map(done)
         }
-        MetaOp::NestedBatch(_) => match op.extended() {
-            // Its changes must be alone in their entry: see `changes`.
-            Some(ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))) => {
-                fail(ErrorKind::InvalidInput, "a step of a snapshot cannot be part of a batch")
-            }
-            Some(op) => Ok(run_extended(tx, times, op)?.into_base().into_single()?),
-            None => fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves"),
-        },
+        MetaOp::Feature(op) => run_feature(tx, times, op),
+        MetaOp::NestedBatch => {
+            fail(ErrorKind::InvalidInput, "a batch inside a batch; send its operations by themselves")
+        }
         MetaOp::ReportShards(shards) => stripe::mark_bad(tx, shards).map(done),
         MetaOp::Register { uuid, addr, domain, capacity_bytes } => {
             cluster::register(tx, *uuid, addr, domain, *capacity_bytes)
@@ -411,72 +408,67 @@ fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &MetaOp) -> TxResult<OpReply> {
     }
 }
 
-fn run_extended(tx: &mut Tx<'_>, times: EntryTimes, op: &ExtendedOp) -> TxResult<ExtendedResponse> {
-    scope_rules::check_extended_op(tx, op)?;
+fn run_feature(tx: &mut Tx<'_>, times: EntryTimes, op: &FeatureOp) -> TxResult<OpReply> {
     match op {
-        ExtendedOp::Added(op) => run_added(tx, times, op),
-        ExtendedOp::Publish(PublishOp::File(file)) => publish::file(tx, times, file).map(ExtendedResponse::from),
-        ExtendedOp::Publish(PublishOp::MarkFailedSave { ino, version, save }) => {
-            failed_save::mark(tx, *ino, *version, save).map(|()| OpReply::Done.into())
+        FeatureOp::Deferred(op) => run_deferred(tx, times, op),
+        FeatureOp::Publish(PublishOp::File(file)) => publish::file(tx, times, file),
+        FeatureOp::Publish(PublishOp::MarkFailedSave { ino, version, save }) => {
+            failed_save::mark(tx, *ino, *version, save).map(done)
         }
-        ExtendedOp::Publish(PublishOp::Transaction { .. }) => {
+        FeatureOp::Publish(PublishOp::Transaction { .. }) => {
             fail(ErrorKind::InvalidInput, "a transaction must be the first operation of a batch")
         }
-        ExtendedOp::RevertToOrigin { ino, version } => {
-            lazy_file::revert(tx, times, *ino, *version).map(|attr| OpReply::Attr(attr).into())
+        FeatureOp::RevertToOrigin { ino, version } => lazy_file::revert(tx, times, *ino, *version).map(OpReply::Attr),
+        FeatureOp::SeparateExtents { ino, version, change } => {
+            content::move_extents(tx, times, *ino, *version, change, StripeSafety::check_separation_to).map(done)
         }
-        ExtendedOp::SeparateExtents { ino, version, change } => {
-            content::move_extents(tx, times, *ino, *version, change, StripeSafety::check_separation_to)?;
-            Ok(OpReply::Done.into())
-        }
-        ExtendedOp::Maintenance(op) => maintenance::run(tx, times, op).map(|()| OpReply::Done.into()),
-        ExtendedOp::RecordFileHashes(stripe, hashes) => {
+        FeatureOp::Maintenance(op) => maintenance::run(tx, times, op).map(done),
+        FeatureOp::RecordFileHashes(stripe, hashes) => {
             let allocated_bytes = allocation::bytes_of_sender(tx, *stripe)?;
-            file_hashes::record(tx, *stripe, hashes, allocated_bytes).map(|()| OpReply::Done.into())
+            file_hashes::record(tx, *stripe, hashes, allocated_bytes).map(done)
         }
-        ExtendedOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(|()| OpReply::Done.into()),
-        ExtendedOp::SetQuota { ino, quota, path } => {
+        FeatureOp::Allocation(op) => allocation::run(tx, times.cluster, op).map(done),
+        FeatureOp::SetQuota { ino, quota, path } => {
             delegation::recall_in_tree(tx, *ino)?;
-            quota::set(tx, *ino, *quota, path).map(|()| OpReply::Done.into())
+            quota::set(tx, *ino, *quota, path).map(done)
         }
-        ExtendedOp::SetSnapshotQuota { ino, bytes, path } => {
-            quota::set_snapshot_limit(tx, *ino, *bytes, path).map(|()| OpReply::Done.into())
+        FeatureOp::SetSnapshotQuota { ino, bytes, path } => quota::set_snapshot_limit(tx, *ino, *bytes, path).map(done),
+        FeatureOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(done),
+        FeatureOp::HoldAppends { delegation, directory } => {
+            delegation::hold_appends(tx, *delegation, *directory).map(done)
         }
-        ExtendedOp::CountEntries(limit) => tree_count::count_entries(tx, *limit).map(|()| OpReply::Done.into()),
-        ExtendedOp::HoldAppends { delegation, directory } => {
-            delegation::hold_appends(tx, *delegation, *directory).map(|()| OpReply::Done.into())
-        }
-        ExtendedOp::AbandonDelegation(id) => delegation::abandon(tx, times, *id).map(|()| OpReply::Done.into()),
-        ExtendedOp::Snapshot(op) => snapshot::run(tx, times, op),
-        ExtendedOp::RecoverScope(token, scope) => {
-            security::recover_scope(tx, *token, scope).map(|()| OpReply::Done.into())
-        }
-        ExtendedOp::CreateToken(token, description) => {
-            security::create_described(tx, times.wall, token, description).map(|()| OpReply::Done.into())
+        FeatureOp::AbandonDelegation(id) => delegation::abandon(tx, times, *id).map(done),
+        FeatureOp::Snapshot(op) => snapshot::run(tx, times, op),
+        FeatureOp::RecoverScope(token, scope) => security::recover_scope(tx, *token, scope).map(done),
+        FeatureOp::CreateToken(token, description) => {
+            security::create_described(tx, times.wall, token, description).map(done)
         }
     }
 }
 
-fn run_added(tx: &mut Tx<'_>, times: EntryTimes, op: &AddedOp) -> TxResult<ExtendedResponse> {
-    let reply = match op {
-        AddedOp::CreateOrigin(record) => origin::create(tx, record).map(done),
-        AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
+fn run_deferred(tx: &mut Tx<'_>, times: EntryTimes, op: &DeferredOp) -> TxResult<OpReply> {
+    match op {
+        DeferredOp::CreateOrigin(record) => origin::create(tx, record).map(done),
+        DeferredOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
             let attr = lazy_file::create(tx, times, (*parent, name), inode, *if_exists, object, xattr.as_ref())?;
             named(tx, *parent, attr)
         }
-        AddedOp::SetWriteBack { ino, write_back } => delegation::set_write_back(tx, *ino, *write_back).map(done),
-        AddedOp::Delegate { delegation, is_new, directory, time } => {
+        DeferredOp::SetWriteBack { ino, write_back } => delegation::set_write_back(tx, *ino, *write_back).map(done),
+        DeferredOp::Delegate { delegation, is_new, directory, time } => {
             delegation::delegate(tx, times, (*delegation, *is_new), *directory, *time).map(OpReply::Attr)
         }
-        AddedOp::ReserveInodes(id) => {
-            return delegation::reserve_inodes(tx, *id).map(|first| ExtendedResponse::ReservedInodes(InodeId(first)));
+        DeferredOp::ReserveInodes(id) => {
+            delegation::reserve_inodes(tx, *id).map(|first| OpReply::ReservedInodes(InodeId(first)))
         }
-        AddedOp::ReturnDelegation(id) => delegation::give_back(tx, *id).map(done),
-        AddedOp::RecallDelegation { delegation, revokes: false } => delegation::recall(tx, *delegation).map(done),
-        AddedOp::RecallDelegation { delegation, revokes: true } => delegation::revoke(tx, times, *delegation).map(done),
-        AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must be the first operation of a batch"),
-    };
-    reply.map(ExtendedResponse::from)
+        DeferredOp::ReturnDelegation(id) => delegation::give_back(tx, *id).map(done),
+        DeferredOp::RecallDelegation { delegation, revokes: false } => delegation::recall(tx, *delegation).map(done),
+        DeferredOp::RecallDelegation { delegation, revokes: true } => {
+            delegation::revoke(tx, times, *delegation).map(done)
+        }
+        DeferredOp::Sequence { .. } => {
+            fail(ErrorKind::InvalidInput, "a sequence must be the first operation of a batch")
+        }
+    }
 }
 
 fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult<OpReply> {

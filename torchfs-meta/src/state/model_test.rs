@@ -19,7 +19,7 @@ use std::cell::RefCell;
 use stores::{ComparedStores, OutcomeCounts, step};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::{
-    AddedOp, Command, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationId, ExtendedOp, FORMAT_LEVEL, IfExists,
+    Command, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, DelegationId, FORMAT_LEVEL, FeatureOp, IfExists,
     InternalOp, MetaOp, MetaRequest, MetaResponse, Name, NewInode, NewKind, OpReply, Timestamp,
 };
 use torchfs_protocol::{ClientId, ClusterId, InodeId, RequestId, Result};
@@ -78,7 +78,7 @@ proptest! {
                 machine.run(MetaOp::Internal(upgrade)).expect("upgrades");
             }
             if number >= upgrade_at && number % gap == 0 {
-                machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+                machine.run(FeatureOp::CountEntries(1).into()).expect("counts");
             }
             let command = Command { op, ..machine.command(MetaOp::ReportShards(Vec::new())) };
             drop(machine.send(&command));
@@ -155,7 +155,7 @@ fn both_have_the_same_limits_of_delegations() {
         let name = Name::new(client.to_string()).expect("a name");
         let create = MetaOp::Create { parent, name, inode, if_exists: IfExists::Fail, content: None };
         let directory = send(pair, client, create).expect("creates").attr().expect("an inode").ino;
-        let delegate = AddedOp::Delegate { delegation: id(client), is_new: true, directory, time: pair.now() };
+        let delegate = DeferredOp::Delegate { delegation: id(client), is_new: true, directory, time: pair.now() };
         send(pair, client, delegate).ok().map(|_| directory)
     };
     let mut pair = HolderRun::new().stores;
@@ -163,8 +163,9 @@ fn both_have_the_same_limits_of_delegations() {
     assert_eq!(nested.skip(1).take(99).count(), DELEGATED_DEPTH_MAX);
     let holders = 1 + (1..140).filter_map(|client| delegate_new(&mut pair, client, InodeId::ROOT)).count();
     assert_eq!(holders, 128);
-    let mut reserve_all =
-        |client| (0..200).take_while(|_| send(&mut pair, client, AddedOp::ReserveInodes(id(client))).is_ok()).count();
+    let mut reserve_all = |client| {
+        (0..200).take_while(|_| send(&mut pair, client, DeferredOp::ReserveInodes(id(client))).is_ok()).count()
+    };
     let reservations: Vec<usize> = (0..20).map(&mut reserve_all).collect();
     assert_eq!(reservations[0], DELEGATION_PARTS_MAX - 1);
     assert_eq!(holders + reservations.iter().sum::<usize>(), 2048);

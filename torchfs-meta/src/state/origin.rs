@@ -13,7 +13,7 @@ use torchfs_protocol::{ErrorKind, InodeId};
 /// A query compares so many origins. In a cluster with more, any location may be at one.
 const COMPARED_ORIGINS_MAX: usize = 4096;
 
-/// See [`AddedOp::CreateOrigin`](torchfs_protocol::meta::AddedOp::CreateOrigin).
+/// See [`DeferredOp::CreateOrigin`](torchfs_protocol::meta::DeferredOp::CreateOrigin).
 pub(super) fn create(tx: &mut Tx<'_>, origin: &OriginRecord) -> TxResult<()> {
     origin.check()?;
     let id = origin.id();
@@ -69,7 +69,7 @@ pub(super) fn adjust_object(tx: &mut Tx<'_>, id: OriginObjectId, bytes: i64) -> 
     Ok(())
 }
 
-/// Answers [`AddedQuery::OriginObjects`](torchfs_protocol::meta::AddedQuery::OriginObjects).
+/// Answers [`FeatureQuery::OriginObjects`](torchfs_protocol::meta::FeatureQuery::OriginObjects).
 pub(super) fn objects(tx: &Tx<'_>, ids: &[OriginObjectId]) -> TxResult<Vec<(OriginObjectId, OriginObject)>> {
     let mut objects = Vec::with_capacity(ids.len());
     for &id in ids {

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
     use torchfs_protocol::InodeId;
     use torchfs_protocol::meta::maintenance::MaintenanceOp;
-    use torchfs_protocol::meta::{ExtendedOp, MetaOp};
+    use torchfs_protocol::meta::{FeatureOp, MetaOp};
 
     #[test]
     fn parity_is_bad_from_the_first_claim_and_gets_only_a_hash_that_two_nodes_name() {
@@ -72,7 +72,7 @@ mod tests {
         machine.made(create(InodeId::ROOT, "file", Some(content.clone())));
         let shard = content.stripes[0].shard(4);
         let claim =
-            |node, hash| ExtendedOp::Maintenance(MaintenanceOp::ClaimParity { node: NodeId(node), shard, hash }).into();
+            |node, hash| FeatureOp::Maintenance(MaintenanceOp::ClaimParity { node: NodeId(node), shard, hash }).into();
         let restore = MetaOp::MoveShard { shard, from: Some(NodeId(5)), to: NodeId(5) };
         let report = MetaOp::ReportHashes { node: NodeId(5), hashes: vec![(shard, old)] };
 

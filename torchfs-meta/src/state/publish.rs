@@ -105,7 +105,7 @@ fn inherit(tx: &mut Tx<'_>, times: EntryTimes, old: &Attr, ino: InodeId, parent:
     inode::put(tx, ino, &new)
 }
 
-/// See [`ExtendedQuery::Successor`](torchfs_protocol::meta::ExtendedQuery::Successor).
+/// See [`FeatureQuery::Successor`](torchfs_protocol::meta::FeatureQuery::Successor).
 pub(super) fn successor(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<InodeId>> {
     let Some(until) = inode::find(tx, ino)?.and_then(|old| old.orphan_since) else { return Ok(None) };
     Ok(version::owner(tx, ino, until)?.filter(|owner| owner.name.is_none()).map(|owner| owner.ino))

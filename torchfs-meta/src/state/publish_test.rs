@@ -13,7 +13,7 @@ const ROOT: InodeId = InodeId::ROOT;
 
 fn counted() -> Machine {
     let mut machine = Machine::at_level(FORMAT_LEVEL);
-    machine.run(ExtendedOp::CountEntries(100).into()).expect("counts");
+    machine.run(FeatureOp::CountEntries(100).into()).expect("counts");
     machine
 }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use torchfs_protocol::layout::{Extent, Stripe};
 use torchfs_protocol::meta::{
-    Content, ExtendedAnswer, ExtendedQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, QuotaRoom,
+    Content, FeatureAnswer, FeatureQuery, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, QueryReply, QuotaRoom,
     TOTALS_MAX, VersionListing, WriteRoom,
 };
 use torchfs_protocol::security::TokenId;
@@ -33,8 +33,8 @@ pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
 
 /// [`query`] for a client with the scope of a token, if one is given.
 pub(crate) fn query_in_scope(view: &dyn KvRead, token: Option<TokenId>, query: &MetaQuery) -> Result<QueryReply> {
-    if let Some(query) = ExtendedQuery::of_base(query) {
-        return query_extended(view, token, &query)?.into_base();
+    if let MetaQuery::Feature(query) = query {
+        return query_feature(view, token, query).map(QueryReply::from);
     }
     let tx = checked(view, token, query)?;
     match query {
@@ -65,57 +65,57 @@ fn checked<'a>(view: &'a dyn KvRead, token: Option<TokenId>, query: &MetaQuery) 
     scope_rules::check_query(&tx, query).map(|()| tx)
 }
 
-/// Answers a query of the extended service. Only the leader can describe the holders, so that is `Unsupported` here.
+/// Answers the query of a feature. Only the leader can describe the holders, so that is `Unsupported` here.
 ///
 /// # Errors
 /// As for [`query`].
 #[doc(hidden)]
-pub fn query_extended(view: &dyn KvRead, token: Option<TokenId>, query: &ExtendedQuery) -> Result<ExtendedAnswer> {
+pub fn query_feature(view: &dyn KvRead, token: Option<TokenId>, query: &FeatureQuery) -> Result<FeatureAnswer> {
     let tx = &mut Tx::new(view);
     scope::enter(tx, token)?;
-    scope_rules::check_extended_query(tx, query)?;
+    scope_rules::check_feature_query(tx, query)?;
     Ok(match query {
-        ExtendedQuery::Origin(id) => ExtendedAnswer::Origin(origin::get(tx, *id)?),
-        ExtendedQuery::OriginObjects(ids) if ids.len() > ORIGIN_OBJECTS_MAX => {
+        FeatureQuery::Origin(id) => FeatureAnswer::Origin(origin::get(tx, *id)?),
+        FeatureQuery::OriginObjects(ids) if ids.len() > ORIGIN_OBJECTS_MAX => {
             let message = format!("{} objects in one query; at most {ORIGIN_OBJECTS_MAX} are possible", ids.len());
             return Err(Error::new(ErrorKind::InvalidInput, message));
         }
-        ExtendedQuery::OriginObjects(ids) => ExtendedAnswer::OriginObjects(origin::objects(tx, ids)?),
-        ExtendedQuery::UnhashedStripes => ExtendedAnswer::UnhashedStripes(UnhashedCount::read(tx)?.of_all()),
-        ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(origin::totals(tx)?),
-        ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(delegation::setting(tx, *ino)?),
-        ExtendedQuery::Holders | ExtendedQuery::Machines | ExtendedQuery::Changes { .. } => {
+        FeatureQuery::OriginObjects(ids) => FeatureAnswer::OriginObjects(origin::objects(tx, ids)?),
+        FeatureQuery::UnhashedStripes => FeatureAnswer::UnhashedStripes(UnhashedCount::read(tx)?.of_all()),
+        FeatureQuery::OriginTotals => FeatureAnswer::OriginTotals(origin::totals(tx)?),
+        FeatureQuery::WriteBack(ino) => FeatureAnswer::WriteBack(delegation::setting(tx, *ino)?),
+        FeatureQuery::Holders | FeatureQuery::Machines | FeatureQuery::Changes { .. } => {
             return Err(Error::new(ErrorKind::Unsupported, "the state alone cannot serve this request"));
         }
-        ExtendedQuery::IsDelegated(id) => ExtendedAnswer::IsDelegated(delegation::exists(tx, *id)?),
-        ExtendedQuery::Names { holder, query } => {
-            ExtendedAnswer::Names(query_names(view, token, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
+        FeatureQuery::IsDelegated(id) => FeatureAnswer::IsDelegated(delegation::exists(tx, *id)?),
+        FeatureQuery::Names { holder, query } => {
+            FeatureAnswer::Names(query_names(view, token, Some(*holder), query)?.map_err(BlockingDelegation::error)?)
         }
-        ExtendedQuery::TreeTotals(directories) => {
+        FeatureQuery::TreeTotals(directories) => {
             let delegated = delegation::directories(tx, &directories[..directories.len().min(TOTALS_MAX)])?;
-            ExtendedAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
+            FeatureAnswer::TreeTotals(quota::exact_totals(tx, directories, &delegated)?)
         }
         // The totals of an ancestor directory are those of other scopes.
-        ExtendedQuery::QuotaRoom(ino) if !scope::permits(tx, *ino, Right::Read)? => {
-            ExtendedAnswer::QuotaRoom(QuotaRoom::default())
+        FeatureQuery::QuotaRoom(ino) if !scope::permits(tx, *ino, Right::Read)? => {
+            FeatureAnswer::QuotaRoom(QuotaRoom::default())
         }
-        ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(quota::room(tx, *ino)?),
-        ExtendedQuery::WriteRoom { ino, .. } => {
-            ExtendedAnswer::WriteRoom(WriteRoom { quota: quota::write_room(tx, *ino)?, ..WriteRoom::default() })
+        FeatureQuery::QuotaRoom(ino) => FeatureAnswer::QuotaRoom(quota::room(tx, *ino)?),
+        FeatureQuery::WriteRoom { ino, .. } => {
+            FeatureAnswer::WriteRoom(WriteRoom { quota: quota::write_room(tx, *ino)?, ..WriteRoom::default() })
         }
-        ExtendedQuery::Maintenance(query) => ExtendedAnswer::Maintenance(super::maintenance::answer(tx, query)?),
-        ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(tx.format_level()?),
-        ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(super::publish::successor(tx, *ino)?),
-        ExtendedQuery::FileHashes(stripes) => ExtendedAnswer::FileHashes(super::file_hashes::of_stripes(tx, stripes)?),
-        ExtendedQuery::Xattrs { inodes, prefix } => ExtendedAnswer::Xattrs(xattr::of_inodes(tx, inodes, prefix)?),
-        ExtendedQuery::FailedSave(ino) => ExtendedAnswer::FailedSave(super::failed_save::find(tx, *ino)?),
-        ExtendedQuery::FileDirectory(ino) => ExtendedAnswer::FileDirectory(quota::charged_directory(tx, *ino)?),
-        ExtendedQuery::SnapshotSource(ino) => ExtendedAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
-        ExtendedQuery::SnapshotUsage(directories) => ExtendedAnswer::SnapshotUsage(snapshot::usage(tx, directories)?),
-        ExtendedQuery::ScopeDirectories => ExtendedAnswer::ScopeDirectories(scope::readable_directories(tx)?),
-        ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(quota::list(tx, *after)?),
-        ExtendedQuery::Snapshots(query) => ExtendedAnswer::Snapshots(snapshot::answer(tx, query)?),
-        ExtendedQuery::TokenDescriptions => ExtendedAnswer::TokenDescriptions(security::descriptions(tx)?),
+        FeatureQuery::Maintenance(query) => FeatureAnswer::Maintenance(super::maintenance::answer(tx, query)?),
+        FeatureQuery::FormatLevel => FeatureAnswer::FormatLevel(tx.format_level()?),
+        FeatureQuery::Successor(ino) => FeatureAnswer::Successor(super::publish::successor(tx, *ino)?),
+        FeatureQuery::FileHashes(stripes) => FeatureAnswer::FileHashes(super::file_hashes::of_stripes(tx, stripes)?),
+        FeatureQuery::Xattrs { inodes, prefix } => FeatureAnswer::Xattrs(xattr::of_inodes(tx, inodes, prefix)?),
+        FeatureQuery::FailedSave(ino) => FeatureAnswer::FailedSave(super::failed_save::find(tx, *ino)?),
+        FeatureQuery::FileDirectory(ino) => FeatureAnswer::FileDirectory(quota::charged_directory(tx, *ino)?),
+        FeatureQuery::SnapshotSource(ino) => FeatureAnswer::SnapshotSource(snapshot::source_of(tx, *ino)?),
+        FeatureQuery::SnapshotUsage(directories) => FeatureAnswer::SnapshotUsage(snapshot::usage(tx, directories)?),
+        FeatureQuery::ScopeDirectories => FeatureAnswer::ScopeDirectories(scope::readable_directories(tx)?),
+        FeatureQuery::Quotas { after } => FeatureAnswer::Quotas(quota::list(tx, *after)?),
+        FeatureQuery::Snapshots(query) => FeatureAnswer::Snapshots(snapshot::answer(tx, query)?),
+        FeatureQuery::TokenDescriptions => FeatureAnswer::TokenDescriptions(security::descriptions(tx)?),
     })
 }
 
@@ -183,6 +183,7 @@ fn answer(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<QueryReply> {
         }
         MetaQuery::RetainedTotals => version::totals(tx).map(QueryReply::RetainedTotals),
         MetaQuery::FsStat
+        | MetaQuery::Feature(_)
         | MetaQuery::Status
         | MetaQuery::Health
         | MetaQuery::Map

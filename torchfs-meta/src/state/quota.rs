@@ -21,13 +21,13 @@ pub(super) const LABEL_CHARS_MAX: usize = 256;
 /// A page of quotas or snapshots ends when its paths have this many bytes.
 pub(super) const PAGE_PATH_BYTES: usize = 256 << 10;
 
-/// See [`ExtendedOp::SetQuota`](torchfs_protocol::meta::ExtendedOp::SetQuota).
+/// See [`FeatureOp::SetQuota`](torchfs_protocol::meta::FeatureOp::SetQuota).
 pub(super) fn set(tx: &mut Tx<'_>, ino: InodeId, quota: Quota, path: &str) -> TxResult<()> {
     inode::changeable_directory(tx, ino)?;
     store(tx, ino, quota, snapshot_limit(tx, ino)?, path)
 }
 
-/// See [`ExtendedOp::SetSnapshotQuota`](torchfs_protocol::meta::ExtendedOp::SetSnapshotQuota).
+/// See [`FeatureOp::SetSnapshotQuota`](torchfs_protocol::meta::FeatureOp::SetSnapshotQuota).
 pub(super) fn set_snapshot_limit(tx: &mut Tx<'_>, ino: InodeId, bytes: Option<u64>, path: &str) -> TxResult<()> {
     inode::changeable_directory(tx, ino)?;
     store(tx, ino, tree_totals::record(tx, ino)?.quota, bytes, path)
@@ -80,13 +80,13 @@ fn charged_for(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<InodeId>> {
     Ok(file.map_or(Ok(None), |inode| charges::names(tx, ino, &inode))?.map(|names| names.charged))
 }
 
-/// See [`ExtendedQuery::FileDirectory`](torchfs_protocol::meta::ExtendedQuery::FileDirectory).
+/// See [`FeatureQuery::FileDirectory`](torchfs_protocol::meta::FeatureQuery::FileDirectory).
 pub(super) fn charged_directory(tx: &Tx<'_>, ino: InodeId) -> TxResult<Option<InodeId>> {
     let Some(directory) = charged_for(tx, ino)? else { return Ok(None) };
     Ok(scope::permits(tx, directory, Right::Read)?.then_some(directory))
 }
 
-/// See [`ExtendedQuery::QuotaRoom`](torchfs_protocol::meta::ExtendedQuery::QuotaRoom).
+/// See [`FeatureQuery::QuotaRoom`](torchfs_protocol::meta::FeatureQuery::QuotaRoom).
 pub(super) fn room(tx: &Tx<'_>, ino: InodeId) -> TxResult<QuotaRoom> {
     let mut room = QuotaRoom::default();
     for directory in upwards(tx, charged_for(tx, ino)?.unwrap_or(ino), &BTreeSet::new())? {
@@ -127,7 +127,7 @@ fn room_without_name(tx: &Tx<'_>, file: &InodeRecord) -> TxResult<Option<LimitRo
     Ok(room(tx, directory)?.bytes.map(|room| LimitRoom { free: room.free.max(PACK_BYTES_MAX), ..room }))
 }
 
-/// See [`ExtendedQuery::TreeTotals`](torchfs_protocol::meta::ExtendedQuery::TreeTotals). Changes may be queued in the
+/// See [`FeatureQuery::TreeTotals`](torchfs_protocol::meta::FeatureQuery::TreeTotals). Changes may be queued in the
 /// directories `delegated`.
 pub(super) fn exact_totals(
     tx: &Tx<'_>,
@@ -155,7 +155,7 @@ pub(super) fn exact_totals(
     directories.iter().map(totals).collect()
 }
 
-/// See [`ExtendedQuery::Quotas`](torchfs_protocol::meta::ExtendedQuery::Quotas).
+/// See [`FeatureQuery::Quotas`](torchfs_protocol::meta::FeatureQuery::Quotas).
 pub(super) fn list(tx: &Tx<'_>, after: Option<InodeId>) -> TxResult<Vec<QuotaUsage>> {
     let from = after.map_or_else(|| keys::quotas().to_vec(), |after| successor(&keys::quota(after)));
     let (mut found, mut names, mut bytes) = (Vec::new(), DirectoryPaths::default(), 0);

@@ -3,7 +3,7 @@
 use super::state_test::{Machine, create, file, name, one_stripe};
 use super::*;
 use torchfs_protocol::meta::{
-    ContentChange, ExtendedAnswer, ExtendedQuery, IfExists, NewInode, NewKind, Quota, RenameMode, TreeTotals,
+    ContentChange, FeatureAnswer, FeatureQuery, IfExists, NewInode, NewKind, Quota, RenameMode, TreeTotals,
 };
 use torchfs_protocol::settings::BATCH_OPS_MAX;
 use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
@@ -21,12 +21,12 @@ impl Machine {
     }
 
     pub(super) fn limit(&mut self, ino: InodeId, bytes: Option<u64>, files: Option<u64>) -> Result<OpReply> {
-        self.run(ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/team".to_owned() }.into())
+        self.run(FeatureOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/team".to_owned() }.into())
     }
 
     pub(super) fn below(&self, directory: InodeId) -> Option<TreeTotals> {
-        let answer = query_extended(&self.kv, None, &ExtendedQuery::TreeTotals(vec![directory])).expect("answers");
-        let ExtendedAnswer::TreeTotals(totals) = answer else { panic!("{answer:?}") };
+        let answer = query_feature(&self.kv, None, &FeatureQuery::TreeTotals(vec![directory])).expect("answers");
+        let FeatureAnswer::TreeTotals(totals) = answer else { panic!("{answer:?}") };
         totals[0]
     }
 }
@@ -112,10 +112,10 @@ fn limits_wait_for_the_count_after_an_upgrade() {
     let team = machine.directory(ROOT, "team");
     machine.made(create(team, "a", Some(one_stripe(1, 0, 1000))));
     machine.run(MetaOp::Internal(InternalOp::SetFormatLevel { level: 9, release: String::new() })).expect("upgrades");
-    machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+    machine.run(FeatureOp::CountEntries(1).into()).expect("counts");
     assert_eq!(machine.limit(team, Some(1), None).expect_err("is counting").kind(), ErrorKind::Conflict);
     assert_eq!(machine.below(team), None);
-    machine.run(ExtendedOp::CountEntries(10).into()).expect("counts");
+    machine.run(FeatureOp::CountEntries(10).into()).expect("counts");
     assert_eq!(machine.below(team).map(|totals| totals.allocated), Some(1000));
     machine.limit(team, Some(1), None).expect("sets");
     machine.sound();

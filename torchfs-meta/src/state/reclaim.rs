@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn the_quota_with_the_most_earlier_versions_loses_them_first() {
         let mut machine = Machine::founded();
-        machine.run(torchfs_protocol::meta::ExtendedOp::CountEntries(1).into()).expect("counts");
+        machine.run(torchfs_protocol::meta::FeatureOp::CountEntries(1).into()).expect("counts");
         machine.keep_versions(3600);
         let [quiet, busy] = ["quiet", "busy"].map(|team| machine.directory(InodeId::ROOT, team));
         for team in [quiet, busy] {

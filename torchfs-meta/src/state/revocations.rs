@@ -10,7 +10,7 @@ use super::tx::{Tx, TxResult};
 use crate::kv::KvRead;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_8, NodeRecord, RestoredBackup, Timestamp};
+use torchfs_protocol::meta::{FORMAT_LEVEL_14, NodeRecord, RestoredBackup, Timestamp};
 use torchfs_protocol::security::{Role, TokenId, TokenRecord};
 use torchfs_protocol::{Error, ErrorKind, NodeId, NodeUuid, Result};
 
@@ -40,7 +40,7 @@ fn backup_boundaries(tx: &Tx<'_>) -> TxResult<BTreeSet<NodeId>> {
 
 /// Records which storage nodes a backup has, and forgets the backups whose nodes have all left.
 pub(super) fn note_backup(tx: &mut Tx<'_>) -> TxResult<()> {
-    if tx.format_level()? < FORMAT_LEVEL_0_8 {
+    if tx.format_level()? < FORMAT_LEVEL_14 {
         return Ok(());
     }
     let nodes = node_records(tx)?;
@@ -159,7 +159,7 @@ mod tests {
     use std::time::Duration;
     use torchfs_protocol::MetaId;
     use torchfs_protocol::meta::maintenance::MaintenanceOp;
-    use torchfs_protocol::meta::{ExtendedOp, InternalOp, MetaOp, NodeState};
+    use torchfs_protocol::meta::{FeatureOp, InternalOp, MetaOp, NodeState};
     use torchfs_protocol::security::{NewToken, SecurityOp, TokenGrant};
 
     /// A restored cluster with six storage nodes, and a token of its backup.
@@ -178,7 +178,7 @@ mod tests {
 
     fn report(machine: &mut Machine, node: NodeUuid, tokens: Vec<TokenId>) {
         let op = MaintenanceOp::RecoverRevocations { node, tokens };
-        machine.run(ExtendedOp::Maintenance(op).into()).expect("reports");
+        machine.run(FeatureOp::Maintenance(op).into()).expect("reports");
     }
 
     /// With five more nodes since the backup, those and one of its six are a majority.

@@ -8,7 +8,7 @@ use super::scope_cache::{Right, ScopeCache};
 use super::tx::{Tx, TxResult, decode, fail, successor};
 use super::{charges, frozen, inode, keys, version};
 use std::collections::BTreeSet;
-use torchfs_protocol::meta::{ExtendedOp, FileKind, MetaOp, MetaRequest, Name};
+use torchfs_protocol::meta::{FeatureOp, FileKind, MetaOp, MetaRequest, Name};
 use torchfs_protocol::security::{TokenDescription, TokenId, TokenRecord};
 use torchfs_protocol::{ErrorKind, InodeId};
 
@@ -26,7 +26,7 @@ pub(super) fn enter(tx: &mut Tx<'_>, token: Option<TokenId>) -> TxResult<()> {
     Ok(())
 }
 
-/// See [`ExtendedQuery::ScopeDirectories`](torchfs_protocol::meta::ExtendedQuery::ScopeDirectories).
+/// See [`FeatureQuery::ScopeDirectories`](torchfs_protocol::meta::FeatureQuery::ScopeDirectories).
 pub(super) fn readable_directories(tx: &Tx<'_>) -> TxResult<Vec<InodeId>> {
     let mut found = Vec::new();
     for directory in named_directories(tx)? {
@@ -57,8 +57,8 @@ pub(super) fn all(tx: &Tx<'_>) -> TxResult<Vec<ScopeCache>> {
 
 /// Whether a request creates a token with a scope. Its answer waits until all clients with a lease have seen it.
 pub(crate) fn creates_scope(request: &MetaRequest) -> bool {
-    let mut ops = request.ops().iter().filter_map(MetaOp::extended);
-    ops.any(|op| matches!(op, ExtendedOp::CreateToken(_, description) if !description.scope.is_empty()))
+    let mut ops = request.ops().iter().filter_map(MetaOp::feature);
+    ops.any(|op| matches!(op, FeatureOp::CreateToken(_, description) if !description.scope.is_empty()))
 }
 
 /// Marks the directories of a scope that no longer exist.

@@ -14,7 +14,7 @@ use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::maintenance::MaintenanceQuery;
 use torchfs_protocol::meta::publish::{PublishOp, PublishedContent};
 use torchfs_protocol::meta::{
-    AddedOp, AllocationOp, ChangedObject, ContentChange, ExtendedOp, ExtendedQuery, FROZEN_HASHES_MAX, FileKind,
+    AllocationOp, ChangedObject, ContentChange, DeferredOp, FROZEN_HASHES_MAX, FeatureOp, FeatureQuery, FileKind,
     IfExists, LockAction, MetaOp, MetaQuery, Name, ORIGIN_OBJECTS_MAX, OriginObjectId, RequestChanges, SnapshotOp,
     VERSIONS_DROPPED_MAX,
 };
@@ -23,7 +23,7 @@ use torchfs_protocol::{InodeId, Result, StripeId};
 
 const ADMINISTER: &str = "administer the cluster";
 
-/// Checks an operation. Extended ones have [`check_extended_op`].
+/// Checks an operation.
 pub(super) fn check_op(tx: &Tx<'_>, op: &MetaOp) -> TxResult<()> {
     if tx.scope.is_none() {
         return Ok(());
@@ -60,7 +60,8 @@ pub(super) fn check_op(tx: &Tx<'_>, op: &MetaOp) -> TxResult<()> {
                 && tx.get::<()>(&keys::client_lock(lock.owner.client, *ino))?.is_some() => {}
         MetaOp::SetLock { ino, .. } => require(tx, *ino, Read)?,
         MetaOp::DropVersions(all) => all.iter().take(VERSIONS_DROPPED_MAX).try_for_each(|ino| check_drop(tx, *ino))?,
-        MetaOp::NestedBatch(_) => return Ok(()),
+        MetaOp::Feature(op) => return check_feature_op(tx, op),
+        MetaOp::NestedBatch => {}
         MetaOp::ReportShards(_) => refuse(tx, "report shards")?,
         MetaOp::Register { .. }
         | MetaOp::Internal(_)
@@ -110,27 +111,24 @@ fn check_stripes(tx: &Tx<'_>, change: &ContentChange) -> TxResult<()> {
     Ok(())
 }
 
-pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
-    if tx.scope.is_none() {
-        return Ok(());
-    }
+fn check_feature_op(tx: &Tx<'_>, op: &FeatureOp) -> TxResult<()> {
     match op {
-        ExtendedOp::Added(AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. })
-        | ExtendedOp::HoldAppends { directory: ino, .. }
-        | ExtendedOp::Publish(PublishOp::MarkFailedSave { ino, .. })
-        | ExtendedOp::RevertToOrigin { ino, .. }
-        | ExtendedOp::Snapshot(
+        FeatureOp::Deferred(DeferredOp::SetWriteBack { ino, .. } | DeferredOp::Delegate { directory: ino, .. })
+        | FeatureOp::HoldAppends { directory: ino, .. }
+        | FeatureOp::Publish(PublishOp::MarkFailedSave { ino, .. })
+        | FeatureOp::RevertToOrigin { ino, .. }
+        | FeatureOp::Snapshot(
             SnapshotOp::SetDigest { root: ino, .. }
             | SnapshotOp::RemoveIndex { root: ino }
             | SnapshotOp::SetProtection { root: ino, is_protected: true }
             | SnapshotOp::Begin { parent: ino, source: None, .. }
             | SnapshotOp::BeginWith { parent: ino, source: None, .. },
         ) => require(tx, *ino, Write),
-        ExtendedOp::Snapshot(SnapshotOp::AddIndex { root, content }) => {
+        FeatureOp::Snapshot(SnapshotOp::AddIndex { root, content }) => {
             require(tx, *root, Write)?;
             check_stripes(tx, content)
         }
-        ExtendedOp::SeparateExtents { ino, change, .. } => {
+        FeatureOp::SeparateExtents { ino, change, .. } => {
             require(tx, *ino, Write)?;
             // Metadata cannot tell whether the new extents have the same bytes.
             if inode::find(tx, *ino)?.is_some_and(|inode| inode.is_frozen()) {
@@ -138,7 +136,7 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
             }
             check_stripes(tx, change)
         }
-        ExtendedOp::Publish(PublishOp::File(file)) => {
+        FeatureOp::Publish(PublishOp::File(file)) => {
             require(tx, file.parent, Write)?;
             file.receipt.iter().try_for_each(|receipt| require(tx, receipt.directory, Write))?;
             match &file.content {
@@ -147,15 +145,17 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
             }
         }
         // Its conditions and operations are checked one by one.
-        ExtendedOp::Publish(PublishOp::Transaction { .. }) => Ok(()),
+        FeatureOp::Publish(PublishOp::Transaction { .. }) => Ok(()),
         // They change only the sender's delegation. The operations of a sequence are checked one by one.
-        ExtendedOp::Added(AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) | AddedOp::Sequence { .. })
-        | ExtendedOp::AbandonDelegation(_) => Ok(()),
+        FeatureOp::Deferred(
+            DeferredOp::ReserveInodes(_) | DeferredOp::ReturnDelegation(_) | DeferredOp::Sequence { .. },
+        )
+        | FeatureOp::AbandonDelegation(_) => Ok(()),
         // They pass over the stripes of other tokens.
-        ExtendedOp::Allocation(AllocationOp::Release(_)) | ExtendedOp::RecordFileHashes(..) => Ok(()),
+        FeatureOp::Allocation(AllocationOp::Release(_)) | FeatureOp::RecordFileHashes(..) => Ok(()),
         // Other clients would fetch the object with their credentials, and store it where the sender can read it.
-        ExtendedOp::Added(AddedOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
-        ExtendedOp::Snapshot(
+        FeatureOp::Deferred(DeferredOp::CreateLazy { .. }) => refuse(tx, "import lazily"),
+        FeatureOp::Snapshot(
             SnapshotOp::Begin { parent, source: Some(name), .. }
             | SnapshotOp::BeginWith { parent, source: Some(name), .. }
             | SnapshotOp::Remove { parent, name },
@@ -164,23 +164,21 @@ pub(super) fn check_extended_op(tx: &Tx<'_>, op: &ExtendedOp) -> TxResult<()> {
             inode::entry(tx, (*parent, name))?.map_or(Ok(()), |entry| require(tx, entry.ino, Write))
         }
         // An unfinished snapshot has no inode to check, so its cancellation checks its record. So does `Remove`.
-        ExtendedOp::Snapshot(SnapshotOp::Cancel(_)) => Ok(()),
-        ExtendedOp::Snapshot(SnapshotOp::SetHashes(all)) => {
+        FeatureOp::Snapshot(SnapshotOp::Cancel(_)) => Ok(()),
+        FeatureOp::Snapshot(SnapshotOp::SetHashes(all)) => {
             all.iter().take(FROZEN_HASHES_MAX).try_for_each(|(ino, _)| require(tx, *ino, Write))
         }
-        ExtendedOp::Added(AddedOp::CreateOrigin(_) | AddedOp::RecallDelegation { .. })
-        | ExtendedOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
-        | ExtendedOp::Snapshot(SnapshotOp::SetProtection { is_protected: false, .. })
-        | ExtendedOp::Snapshot(SnapshotOp::RenewIndex { .. })
-        | ExtendedOp::SetQuota { .. }
-        | ExtendedOp::SetSnapshotQuota { .. }
-        | ExtendedOp::CountEntries(_)
-        | ExtendedOp::RecoverScope(..)
-        | ExtendedOp::Maintenance(_)
-        | ExtendedOp::Allocation(
-            AllocationOp::Record { .. } | AllocationOp::Expire(_) | AllocationOp::Deleted { .. },
-        )
-        | ExtendedOp::CreateToken(..) => refuse(tx, ADMINISTER),
+        FeatureOp::Deferred(DeferredOp::CreateOrigin(_) | DeferredOp::RecallDelegation { .. })
+        | FeatureOp::Snapshot(SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
+        | FeatureOp::Snapshot(SnapshotOp::SetProtection { is_protected: false, .. })
+        | FeatureOp::Snapshot(SnapshotOp::RenewIndex { .. })
+        | FeatureOp::SetQuota { .. }
+        | FeatureOp::SetSnapshotQuota { .. }
+        | FeatureOp::CountEntries(_)
+        | FeatureOp::RecoverScope(..)
+        | FeatureOp::Maintenance(_)
+        | FeatureOp::Allocation(AllocationOp::Record { .. } | AllocationOp::Expire(_) | AllocationOp::Deleted { .. })
+        | FeatureOp::CreateToken(..) => refuse(tx, ADMINISTER),
     }
 }
 
@@ -208,6 +206,7 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
         MetaQuery::ShardHashes(_) | MetaQuery::NodeShards { .. } | MetaQuery::ShardMoves(_) => {
             refuse(tx, "list shards or their hashes")
         }
+        MetaQuery::Feature(query) => check_feature_query(tx, query),
         // The service removes hashes and other tokens from these answers.
         MetaQuery::StripeRecords(_) | MetaQuery::Security => Ok(()),
         // Numbers about the whole cluster.
@@ -224,20 +223,20 @@ pub(super) fn check_query(tx: &Tx<'_>, query: &MetaQuery) -> TxResult<()> {
     }
 }
 
-pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResult<()> {
+pub(super) fn check_feature_query(tx: &Tx<'_>, query: &FeatureQuery) -> TxResult<()> {
     if tx.scope.is_none() {
         return Ok(());
     }
     match query {
-        ExtendedQuery::OriginObjects(ids) => {
+        FeatureQuery::OriginObjects(ids) => {
             ids.iter().take(ORIGIN_OBJECTS_MAX).try_for_each(|id| check_object(tx, *id))
         }
-        ExtendedQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
-        ExtendedQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
-        ExtendedQuery::SnapshotSource(ino) | ExtendedQuery::FileDirectory(ino) => require(tx, *ino, Read),
-        ExtendedQuery::FailedSave(ino) | ExtendedQuery::Successor(ino) => require(tx, *ino, Read),
-        ExtendedQuery::FormatLevel => Ok(()),
-        ExtendedQuery::Maintenance(query) => match query {
+        FeatureQuery::QuotaRoom(ino) => require(tx, *ino, Pass),
+        FeatureQuery::WriteRoom { ino, .. } => require(tx, *ino, Write),
+        FeatureQuery::SnapshotSource(ino) | FeatureQuery::FileDirectory(ino) => require(tx, *ino, Read),
+        FeatureQuery::FailedSave(ino) | FeatureQuery::Successor(ino) => require(tx, *ino, Read),
+        FeatureQuery::FormatLevel => Ok(()),
+        FeatureQuery::Maintenance(query) => match query {
             MaintenanceQuery::ContentProfile(ino) => require(tx, *ino, Pass),
             // An ancestor directory seems to have lost nothing.
             MaintenanceQuery::LostEntries(ino) => require(tx, *ino, Pass),
@@ -264,22 +263,22 @@ pub(super) fn check_extended_query(tx: &Tx<'_>, query: &ExtendedQuery) -> TxResu
             MaintenanceQuery::Tolerance | MaintenanceQuery::EarlyExpiry => Ok(()),
         },
         // These ids are hashes or random numbers, and the totals name no file.
-        ExtendedQuery::Origin(_) | ExtendedQuery::IsDelegated(_) | ExtendedQuery::OriginTotals => Ok(()),
+        FeatureQuery::Origin(_) | FeatureQuery::IsDelegated(_) | FeatureQuery::OriginTotals => Ok(()),
         // They describe nodes and stripes, as the status does.
-        ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Ok(()),
+        FeatureQuery::Machines | FeatureQuery::UnhashedStripes => Ok(()),
         // Their answers leave out what is not in the scope.
-        ExtendedQuery::Names { .. }
-        | ExtendedQuery::WriteBack(_)
-        | ExtendedQuery::Changes { .. }
-        | ExtendedQuery::Holders
-        | ExtendedQuery::Xattrs { .. }
-        | ExtendedQuery::FileHashes(_)
-        | ExtendedQuery::TreeTotals(_)
-        | ExtendedQuery::Quotas { .. }
-        | ExtendedQuery::SnapshotUsage(_)
-        | ExtendedQuery::ScopeDirectories
-        | ExtendedQuery::Snapshots(_)
-        | ExtendedQuery::TokenDescriptions => Ok(()),
+        FeatureQuery::Names { .. }
+        | FeatureQuery::WriteBack(_)
+        | FeatureQuery::Changes { .. }
+        | FeatureQuery::Holders
+        | FeatureQuery::Xattrs { .. }
+        | FeatureQuery::FileHashes(_)
+        | FeatureQuery::TreeTotals(_)
+        | FeatureQuery::Quotas { .. }
+        | FeatureQuery::SnapshotUsage(_)
+        | FeatureQuery::ScopeDirectories
+        | FeatureQuery::Snapshots(_)
+        | FeatureQuery::TokenDescriptions => Ok(()),
     }
 }
 

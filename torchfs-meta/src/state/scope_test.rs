@@ -8,7 +8,7 @@ use torchfs_protocol::StripeId;
 use torchfs_protocol::integrity::ShardHash;
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::maintenance::MaintenanceOp;
-use torchfs_protocol::meta::{ContentChange, ExtendedAnswer, ExtendedQuery, IfExists, MetaQuery, NewInode, NewKind};
+use torchfs_protocol::meta::{ContentChange, FeatureAnswer, FeatureQuery, IfExists, MetaQuery, NewInode, NewKind};
 use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 
 /// A cluster with `/team`, `/secret`, and a token that may write the former.
@@ -22,18 +22,18 @@ struct Team {
 impl Team {
     fn new() -> Self {
         let mut machine = Machine::founded();
-        machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+        machine.run(FeatureOp::CountEntries(1).into()).expect("counts");
         let [team, secret] = ["team", "secret"].map(|text| machine.directory(InodeId::ROOT, text));
         let (new, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadWrite), Duration::ZERO);
         let (token, scope) = (new.id, vec![ScopeDirectory::writable(team, "/team".to_owned())]);
-        machine.run(ExtendedOp::CreateToken(new, TokenDescription::new(None, scope)).into()).expect("creates");
+        machine.run(FeatureOp::CreateToken(new, TokenDescription::new(None, scope)).into()).expect("creates");
         Team { machine, token, team, secret }
     }
 
     fn batch(&mut self, ops: Vec<MetaOp>) -> Vec<Result<(), ErrorKind>> {
         let command = Command { op: MetaRequest::Batch(ops), ..self.machine.command(MetaOp::ReportShards(Vec::new())) };
         let (batch, answer) =
-            apply_extended(&self.machine.kv, time(100).into(), Some(self.token), &command).expect("is sound");
+            apply_from(&self.machine.kv, time(100).into(), (Some(self.token), None), &command).expect("is sound");
         self.machine.kv.write(batch, Durability::Process).expect("writes");
         answer.expect("a batch").outcomes().map(|outcome| outcome.map(drop).map_err(Error::kind)).collect()
     }
@@ -69,9 +69,9 @@ fn a_file_without_a_name_grows_only_as_far_as_it_would_fit_with_one() {
         MetaOp::Commit { ino, change }
     };
     assert_eq!(team.batch((1..=2).map(append).collect()), [Ok(()), Ok(())]);
-    let query = ExtendedQuery::WriteRoom { ino, profile: Profile::DEFAULT, bytes: 1 };
-    let answer = query_extended(&team.machine.kv, Some(team.token), &query).expect("answers");
-    assert!(matches!(answer, ExtendedAnswer::WriteRoom(room) if room.quota.is_some_and(|it| it.free == MIB.into())));
+    let query = FeatureQuery::WriteRoom { ino, profile: Profile::DEFAULT, bytes: 1 };
+    let answer = query_feature(&team.machine.kv, Some(team.token), &query).expect("answers");
+    assert!(matches!(answer, FeatureAnswer::WriteRoom(room) if room.quota.is_some_and(|it| it.free == MIB.into())));
     assert_eq!(team.batch((3..=4).map(append).collect()), [Ok(()), Err(ErrorKind::NoSpace)]);
     team.machine.run(append(5)).expect("a client without a scope has no such limit");
 }

@@ -9,7 +9,7 @@ use super::{inode, keys, scope, tree_totals};
 use crate::kv::{KvRead, WriteBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use torchfs_protocol::meta::{FORMAT_LEVEL_0_8, RestoredBackup, Timestamp};
+use torchfs_protocol::meta::{FORMAT_LEVEL_14, RestoredBackup, Timestamp};
 use torchfs_protocol::security::{
     AuthorityPem, ClientAccess, NewToken, PublicKey, Role, ScopeDirectory, SecurityOp, SecurityState, Subject,
     TokenDescription, TokenGrant, TokenId, TokenRecord, TokenSecret, unknown_token,
@@ -89,7 +89,7 @@ pub(super) fn tokens(tx: &Tx<'_>) -> TxResult<Vec<(TokenId, TokenRecord)>> {
 
 /// Makes the storage nodes ask for the revoked tokens. They learn the version of the map with each heartbeat.
 pub(super) fn announce_revocations(tx: &mut Tx<'_>) -> TxResult<()> {
-    if tx.format_level()? < FORMAT_LEVEL_0_8 {
+    if tx.format_level()? < FORMAT_LEVEL_14 {
         return Ok(());
     }
     inode::edit_counters(tx, |counters| counters.map_version.0 += 1)
@@ -204,7 +204,7 @@ fn check_share(grant: TokenGrant, known: &[(TokenId, TokenRecord)]) -> TxResult<
     fail(ErrorKind::TooLarge, message)
 }
 
-/// See [`ExtendedOp::CreateToken`](torchfs_protocol::meta::ExtendedOp::CreateToken).
+/// See [`FeatureOp::CreateToken`](torchfs_protocol::meta::FeatureOp::CreateToken).
 pub(super) fn create_described(
     tx: &mut Tx<'_>,
     now: Timestamp,
@@ -250,7 +250,7 @@ pub(crate) fn scope_of(view: &dyn KvRead, token: TokenId) -> Result<Vec<ScopeDir
     Ok(description.unwrap_or_default().scope)
 }
 
-/// See [`ExtendedOp::RecoverScope`](torchfs_protocol::meta::ExtendedOp::RecoverScope). The token gets no record, so the
+/// See [`FeatureOp::RecoverScope`](torchfs_protocol::meta::FeatureOp::RecoverScope). The token gets no record, so the
 /// confirmation ends it.
 pub(super) fn recover_scope(tx: &mut Tx<'_>, token: TokenId, certified: &[ScopeDirectory]) -> TxResult<()> {
     if tx.get::<RestoredBackup>(&keys::restored_backup())?.is_none()

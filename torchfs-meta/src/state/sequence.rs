@@ -4,14 +4,14 @@
 use super::delegation::{self, DelegationRecord};
 use super::tree_totals::{OnExcess, tracked};
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, inode, run};
-use torchfs_protocol::meta::{AddedOp, Attr, IfExists, MetaOp, MetaResponse, OpReply, SequenceStep};
+use super::{EntryTimes, inode, run_in_batch};
+use torchfs_protocol::meta::{Attr, DeferredOp, IfExists, MetaOp, MetaResponse, OpReply, SequenceStep};
 use torchfs_protocol::{ErrorKind, InodeId};
 
 /// Applies a batch that is a sequence; `None` for another batch. After a failure, the caller rolls back.
 pub(super) fn apply(tx: &mut Tx<'_>, times: EntryTimes, batch: &[MetaOp]) -> TxResult<Option<MetaResponse>> {
     let Some((first, ops)) = batch.split_first() else { return Ok(None) };
-    let Some(AddedOp::Sequence { delegation: id, steps, is_last }) = first.added() else { return Ok(None) };
+    let Some(DeferredOp::Sequence { delegation: id, steps, is_last }) = first.deferred() else { return Ok(None) };
     let held = delegation::own(tx, *id)?;
     if steps.len() != ops.len() {
         return fail(ErrorKind::InvalidInput, "a sequence needs one step for each operation");
@@ -21,7 +21,7 @@ pub(super) fn apply(tx: &mut Tx<'_>, times: EntryTimes, batch: &[MetaOp]) -> TxR
         check(tx, &held, op, step)?;
         tx.given_inode = step.shown.as_ref().map(|shown| shown.ino);
         let times = EntryTimes { wall: step.time.checked()?, ..times };
-        let (mut reply, room) = tracked(tx, OnExcess::Accept, |tx| run(tx, times, op))?;
+        let (mut reply, room) = tracked(tx, OnExcess::Accept, |tx| run_in_batch(tx, times, op))?;
         is_near_quota |= !room.permits_queues();
         if let (Some(shown), OpReply::Attr(attr) | OpReply::Named { attr, .. }) = (&step.shown, &mut reply) {
             *attr = adopt(tx, shown)?;

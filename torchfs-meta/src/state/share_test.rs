@@ -27,7 +27,7 @@ fn two_teams(level: u32) -> (Machine, [Team; 2]) {
         let (directory, (new, _)) =
             (machine.directory(InodeId::ROOT, text), NewToken::generate(CLIENT, Duration::ZERO));
         let (token, scope) = (new.id, vec![ScopeDirectory::writable(directory, format!("/{text}"))]);
-        machine.run(ExtendedOp::CreateToken(new, TokenDescription::new(None, scope)).into()).expect("creates");
+        machine.run(FeatureOp::CreateToken(new, TokenDescription::new(None, scope)).into()).expect("creates");
         Team { token, directory }
     });
     (machine, teams)
@@ -38,7 +38,7 @@ impl Team {
         let command = machine.command(op.into());
         let command = Command { request: RequestId { client: ClientId(client), ..command.request }, ..command };
         let (batch, answer) =
-            apply_extended(&machine.kv, time(100).into(), Some(self.token), &command).expect("is sound");
+            apply_from(&machine.kv, time(100).into(), (Some(self.token), None), &command).expect("is sound");
         machine.kv.write(batch, Durability::Process).expect("writes");
         answer.map(drop)
     }
@@ -60,12 +60,12 @@ impl Team {
         self.run(
             machine,
             client,
-            AddedOp::Delegate { delegation: id(client), is_new: true, directory, time: time(100) },
+            DeferredOp::Delegate { delegation: id(client), is_new: true, directory, time: time(100) },
         )
     }
 
     fn hold_appends(self, machine: &mut Machine, client: u64) -> Result<()> {
-        self.run(machine, client, ExtendedOp::HoldAppends { delegation: id(client), directory: self.directory })
+        self.run(machine, client, FeatureOp::HoldAppends { delegation: id(client), directory: self.directory })
     }
 }
 
@@ -92,10 +92,10 @@ fn each_token_has_a_share_of_the_directories_with_a_setting() {
 fn each_token_has_a_share_of_the_delegations_from_level_10_on() {
     for (level, share) in [(FORMAT_LEVEL_0_4 - 1, 0), (FORMAT_LEVEL_0_4, 64)] {
         let (mut machine, [a, b]) = two_teams(level);
-        machine.run(AddedOp::SetWriteBack { ino: InodeId::ROOT, write_back: Some(true) }.into()).expect("sets");
+        machine.run(DeferredOp::SetWriteBack { ino: InodeId::ROOT, write_back: Some(true) }.into()).expect("sets");
         assert_eq!((1000..).take_while(|client| a.delegate(&mut machine, *client).is_ok()).count(), 128);
         assert_eq!((2000..).take_while(|client| b.delegate(&mut machine, *client).is_ok()).count(), share);
-        a.run(&mut machine, 1000, AddedOp::ReserveInodes(id(1000))).expect("a holder goes on");
+        a.run(&mut machine, 1000, DeferredOp::ReserveInodes(id(1000))).expect("a holder goes on");
         machine.sound();
     }
 }
@@ -105,10 +105,10 @@ fn a_token_takes_neither_the_places_for_appends_nor_the_record_of_a_loss_from_an
     let (mut machine, [a, b]) = two_teams(FORMAT_LEVEL_0_4);
     assert_eq!((1000..).take_while(|client| a.hold_appends(&mut machine, *client).is_ok()).count(), 64);
     b.hold_appends(&mut machine, 2000).expect("has a share");
-    b.run(&mut machine, 2000, ExtendedOp::AbandonDelegation(id(2000))).expect("abandons");
+    b.run(&mut machine, 2000, FeatureOp::AbandonDelegation(id(2000))).expect("abandons");
     for client in 1000..1300 {
         a.hold_appends(&mut machine, client).expect("holds");
-        a.run(&mut machine, client, ExtendedOp::AbandonDelegation(id(client))).expect("abandons");
+        a.run(&mut machine, client, FeatureOp::AbandonDelegation(id(client))).expect("abandons");
     }
     assert_eq!(
         delegation::lost_since(&Tx::new(&machine.kv), b.directory, time(100)).expect("reads"),

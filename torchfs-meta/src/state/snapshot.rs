@@ -37,8 +37,7 @@ use super::tx::{Tx, TxResult, fail};
 use super::{EntryTimes, delegation, dir, inode};
 use jobs::SnapshotJobs;
 use torchfs_protocol::meta::{
-    BuildStep, ContentHash, ExtendedResponse, FileKind, Name, OpReply, SnapshotDetails, SnapshotOp, TreeTotals,
-    snapshot_name,
+    BuildStep, ContentHash, FileKind, Name, OpReply, SnapshotDetails, SnapshotOp, TreeTotals, snapshot_name,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId};
 
@@ -54,15 +53,15 @@ const BUILDS_MAX: usize = 256;
 /// A snapshot fails when its build was interrupted so often.
 const ATTEMPTS_MAX: u32 = 8;
 
-pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResult<ExtendedResponse> {
+pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResult<OpReply> {
     match op {
         SnapshotOp::Begin { parent, source, label, parent_path } => {
             return begin(tx, times, (*parent, parent_path), source.as_ref(), label, &SnapshotDetails::default())
-                .map(ExtendedResponse::SnapshotBegun);
+                .map(OpReply::SnapshotBegun);
         }
         SnapshotOp::BeginWith { parent, source, label, parent_path, details } => {
             return begin(tx, times, (*parent, parent_path), source.as_ref(), label, details)
-                .map(ExtendedResponse::SnapshotBegun);
+                .map(OpReply::SnapshotBegun);
         }
         SnapshotOp::Cancel(number) => cancel::by_number(tx, *number)?,
         SnapshotOp::SetProtection { root, is_protected } => {
@@ -90,7 +89,7 @@ pub(super) fn run(tx: &mut Tx<'_>, times: EntryTimes, op: &SnapshotOp) -> TxResu
         SnapshotOp::Clean => clean::step(tx, times)?,
         SnapshotOp::Clear(number) => clean::clear(tx, times, *number)?,
     }
-    Ok(OpReply::Done.into())
+    Ok(OpReply::Done)
 }
 
 fn begin(

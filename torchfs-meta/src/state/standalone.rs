@@ -8,7 +8,7 @@ use super::tx::{Tx, decode};
 use super::{
     BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_from, are_entries_counted, are_stripes_counted,
     changes, creates_scope, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query,
-    query_extended, run_snapshot_work, totals,
+    query_feature, run_snapshot_work, totals,
 };
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
@@ -21,10 +21,10 @@ use torchfs_protocol::meta::maintenance::{
     ChangeAuthor, ClusterOverview, MaintenanceAnswer, MaintenanceQuery, wasted_bytes,
 };
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, Allocate, Allocation, ChangeFeed, Command, DelegationHolder, ExtendedAnswer, ExtendedOp,
-    ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp,
-    MetaQuery, MetaResponse, MetaStatus, MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits,
-    RequestChanges, SnapshotQuery, Status, Timestamp, Watch, WatchAnswer, taken_over,
+    Allocate, Allocation, ChangeFeed, Command, DeferredOp, DelegationHolder, FORMAT_LEVEL, FeatureAnswer, FeatureOp,
+    FeatureQuery, Health, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaResponse, MetaStatus,
+    MetaStore, NodeLoad, NodeState, OpReply, QueryReply, RecallWaits, RequestChanges, SnapshotQuery, Status, Timestamp,
+    Watch, WatchAnswer, taken_over,
 };
 use torchfs_protocol::placement::FailureDomain;
 use torchfs_protocol::settings::{GARBAGE_GRACE, LEASE, WATCH_GATHER};
@@ -87,7 +87,7 @@ impl StandaloneMetaStore {
             store.internal(InternalOp::CountStripes)?;
         }
         while !are_entries_counted(store.view())? {
-            store.apply_own(&mut store.inner.lock(), ExtendedOp::CountEntries(COUNTED_ENTRIES_MAX).into())?;
+            store.apply_own(&mut store.inner.lock(), FeatureOp::CountEntries(COUNTED_ENTRIES_MAX).into())?;
         }
         Ok(store)
     }
@@ -133,10 +133,6 @@ impl StandaloneMetaStore {
     /// # Errors
     /// The error of the operation.
     pub fn apply_now(&self, command: &Command) -> Result<MetaResponse> {
-        self.apply_public(command).map(ExtendedResponse::into_base)
-    }
-
-    fn apply_public(&self, command: &Command) -> Result<ExtendedResponse> {
         if !command.op.is_public() {
             return Err(Error::new(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"));
         }
@@ -153,7 +149,7 @@ impl StandaloneMetaStore {
         inner.sequence += 1;
         let request = RequestId { client: inner.client, sequence: inner.sequence };
         let command = Command { request, answered_below: inner.sequence, op: op.into() };
-        self.write(inner, None, &command)?.into_base().into_single()
+        self.write(inner, None, &command)?.into_single()
     }
 
     fn write(
@@ -161,7 +157,7 @@ impl StandaloneMetaStore {
         inner: &mut StandaloneState,
         author: Option<ChangeAuthor>,
         command: &Command,
-    ) -> Result<ExtendedResponse> {
+    ) -> Result<MetaResponse> {
         let (batch, answer) = apply_from(&*self.kv, inner.now.into(), (None, author), command)?;
         let what = changes(&batch);
         self.kv.write(batch, self.durability)?;
@@ -175,7 +171,7 @@ impl StandaloneMetaStore {
         let mut inner = self.inner.lock();
         for (holder, delegation, is_recalled) in delegations(self.view())? {
             if Some(holder) != client && !is_recalled {
-                self.apply_own(&mut inner, AddedOp::RecallDelegation { delegation, revokes: false }.into())?;
+                self.apply_own(&mut inner, DeferredOp::RecallDelegation { delegation, revokes: false }.into())?;
             }
         }
         Ok(())
@@ -192,8 +188,28 @@ impl StandaloneMetaStore {
                 Ok(QueryReply::Health(Box::new(health)))
             }
             MetaQuery::FsStat => fs_stat(self.view(), &inner.loads).map(QueryReply::FsStat),
-            _ if AddedQuery::of(question) == Some(AddedQuery::Holders) => AddedQuery::reply(&self.holders()?),
+            MetaQuery::Feature(question) => self.answer_feature(&inner, question).map(QueryReply::from),
             _ => query(self.view(), question),
+        }
+    }
+
+    fn answer_feature(&self, inner: &StandaloneState, question: &FeatureQuery) -> Result<FeatureAnswer> {
+        match *question {
+            FeatureQuery::Holders => self.holders().map(FeatureAnswer::Holders),
+            FeatureQuery::Changes { client, seen } => {
+                let last = self.feed.last_change();
+                Ok(FeatureAnswer::Changes { answer: self.feed.since(seen).for_client(client), last })
+            }
+            FeatureQuery::Maintenance(MaintenanceQuery::Overview) => {
+                let overview =
+                    ClusterOverview { compactable_bytes: self.compactable_bytes()?, ..ClusterOverview::default() };
+                Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::Overview(Box::new(overview))))
+            }
+            FeatureQuery::Maintenance(MaintenanceQuery::WritableBytes(profile)) => {
+                let bytes = self.writable_bytes(inner, profile.checked()?)?;
+                Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::WritableBytes(bytes)))
+            }
+            _ => query_feature(self.view(), None, question),
         }
     }
 
@@ -278,14 +294,10 @@ impl SnapshotHost for StandaloneMetaStore {
 #[async_trait]
 impl MetaStore for StandaloneMetaStore {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
         let client = command.request.client;
-        let (attempt, recall) = (|| self.apply_public(&command), || self.recall_others(Some(client)));
+        let (attempt, recall) = (|| self.apply_now(&command), || self.recall_others(Some(client)));
         let response = self.recalls.apply(&command.op, attempt, recall).await?;
-        if command.op.ops().iter().any(|op| matches!(op.extended(), Some(ExtendedOp::Snapshot(_)))) {
+        if command.op.ops().iter().any(|op| matches!(op.feature(), Some(FeatureOp::Snapshot(_)))) {
             let _turn = self.snapshot_turn.acquire().await;
             run_snapshot_work(self).await?;
         }
@@ -303,34 +315,9 @@ impl MetaStore for StandaloneMetaStore {
     }
 
     async fn query(&self, question: MetaQuery) -> Result<QueryReply> {
-        let recall = || self.recall_others(question.holder().map(|(client, _)| client));
-        self.recalls.repeat(|| self.query_now(&question), recall).await
-    }
-
-    async fn query_extended(&self, question: ExtendedQuery) -> Result<ExtendedAnswer> {
-        let answer = || {
-            let inner = self.inner.lock();
-            match question {
-                ExtendedQuery::Holders => self.holders().map(ExtendedAnswer::Holders),
-                ExtendedQuery::Changes { client, seen } => {
-                    let last = self.feed.last_change();
-                    Ok(ExtendedAnswer::Changes { answer: self.feed.since(seen).for_client(client), last })
-                }
-                ExtendedQuery::Maintenance(MaintenanceQuery::Overview) => {
-                    let overview =
-                        ClusterOverview { compactable_bytes: self.compactable_bytes()?, ..ClusterOverview::default() };
-                    Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Overview(Box::new(overview))))
-                }
-                ExtendedQuery::Maintenance(MaintenanceQuery::WritableBytes(profile)) => {
-                    let bytes = self.writable_bytes(&inner, profile.checked()?)?;
-                    Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::WritableBytes(bytes)))
-                }
-                _ => query_extended(self.view(), None, &question),
-            }
-        };
-        let client = if let ExtendedQuery::Names { holder, .. } = question { Some(holder) } else { None };
-        let answer = self.recalls.repeat(answer, || self.recall_others(client)).await?;
-        if matches!(question, ExtendedQuery::Snapshots(SnapshotQuery::Progress(_))) {
+        let recall = || self.recall_others(question.sender());
+        let answer = self.recalls.repeat(|| self.query_now(&question), recall).await?;
+        if matches!(question.feature(), Some(FeatureQuery::Snapshots(SnapshotQuery::Progress(_)))) {
             self.leases.seen_by_all(self.feed.last_change()).await;
         }
         Ok(answer)

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use torchfs_protocol::layout::Stripe;
 use torchfs_protocol::meta::moves::StripeSafety;
 use torchfs_protocol::meta::{
-    ContentChange, FORMAT_LEVEL_0_8, NodeRecord, NodeState, OriginObjectId, Redundancy, StripeCondition, Timestamp,
+    ContentChange, FORMAT_LEVEL_14, NodeRecord, NodeState, OriginObjectId, Redundancy, StripeCondition, Timestamp,
 };
 use torchfs_protocol::{Error, ErrorKind, NodeId, Result, ShardId, StripeId};
 
@@ -153,7 +153,7 @@ pub(super) fn has_same_content(level: u32, known: &Stripe, given: &Stripe) -> bo
             (0..known.shape.profile.data.into()).filter_map(|at| known.hash(at).zip(given.hash(at))).peekable();
         known.shape == given.shape && hashes.peek().is_some() && hashes.all(|(known, given)| known == given)
     };
-    known.has_content_of(given) || level >= FORMAT_LEVEL_0_8 && is_same_data()
+    known.has_content_of(given) || level >= FORMAT_LEVEL_14 && is_same_data()
 }
 
 /// Stores hashes that the first commit of a stripe did not have. A client sends them with one of several commits, and

@@ -4,7 +4,7 @@ use super::directory_setting::{RETENTION, WRITE_BACK};
 use super::record::InodeBody;
 use super::scope_cache::Right;
 use super::tx::{Tx, TxResult, fail};
-use super::{EntryTimes, inode, keys, run, scope, tree_totals};
+use super::{EntryTimes, inode, keys, run_in_batch, scope, tree_totals};
 use torchfs_protocol::meta::publish::ExpectedDirectory;
 use torchfs_protocol::meta::{MetaOp, MetaResponse, OpReply, RenameMode};
 use torchfs_protocol::{ErrorKind, InodeId};
@@ -25,7 +25,7 @@ pub(super) fn apply(
         {
             return fail(ErrorKind::InvalidInput, "a transaction can only move and remove names, and set attributes");
         }
-        let reply = run(tx, times, op)?;
+        let reply = run_in_batch(tx, times, op)?;
         let removed = match (op, &reply) {
             (MetaOp::Rmdir { parent, .. }, OpReply::Named { attr, .. }) => Some((*parent, attr.ino)),
             (

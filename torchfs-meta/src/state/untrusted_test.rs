@@ -32,7 +32,7 @@ fn populated() -> StandaloneMetaStore {
         let (addr, domain) = (format!("n{number}:1"), FailureDomain::default());
         run(MetaOp::Register { uuid: NodeUuid(number), addr, domain, capacity_bytes: 1 << 30 });
     }
-    run(AddedOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into());
+    run(DeferredOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into());
     let mut create = |parent, name: &str, kind| {
         let inode = NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None };
         let name = Name::new(name).expect("a name");

@@ -140,7 +140,7 @@ pub(super) fn listed_names(tx: &Tx<'_>, ino: InodeId) -> TxResult<Vec<XattrName>
     Ok(names(tx, ino)?.into_iter().filter(|name| !is_digest_attribute(name)).collect())
 }
 
-/// See [`ExtendedQuery::Xattrs`](torchfs_protocol::meta::ExtendedQuery::Xattrs).
+/// See [`FeatureQuery::Xattrs`](torchfs_protocol::meta::FeatureQuery::Xattrs).
 pub(super) fn of_inodes(tx: &Tx<'_>, inodes: &[InodeId], prefix: &str) -> TxResult<Vec<Option<InodeXattrs>>> {
     let (mut answers, mut bytes, whole_name) = (Vec::new(), 0, XattrName::new(prefix)?);
     for &ino in inodes.iter().take(TOTALS_MAX) {

@@ -39,10 +39,3 @@ pub enum ReleaseCause {
     /// A saved write needs it. It stays for a day without reports, unless its token needs the space.
     Saved,
 }
-
-impl AllocationOp {
-    /// Whether clients may send it.
-    pub(super) fn is_public(&self) -> bool {
-        matches!(self, AllocationOp::Release(_))
-    }
-}

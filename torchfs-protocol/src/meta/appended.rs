@@ -1,4 +1,4 @@
-//! [`Appended`]: gives the encoding of an enum a further variant, which its Rust type cannot get.
+//! [`Appended`]: gives the encoding of an enum a further variant, under a number of its own.
 
 use serde::de::value::EnumAccessDeserializer;
 use serde::de::{DeserializeSeed, EnumAccess, IntoDeserializer, VariantAccess, Visitor};
@@ -6,9 +6,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::marker::PhantomData;
 
-/// The variant number of the extended service's messages, log entries and stored answers. The enums before them have
-/// fewer variants, and get no more.
+/// The variant number of the extended service's messages, and of the long forms of log entries and stored outcomes.
+/// The enums before it must have fewer variants.
 pub(crate) const EXTENDED_VARIANT: u32 = 64;
+
+/// The payload of a variant or method that nothing sends. Those are numbered by their position, so they cannot be removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unused {}
 
 /// A value of the enum `Base` with its own encoding, or a `New` as its variant `NUMBER`.
 #[derive(Debug)]

@@ -13,10 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
 
-/// From this format level on, directories can have write-back.
-pub const FORMAT_LEVEL_WRITE_BACK: u32 = 8;
-
-/// Number of inode numbers in one [reservation](super::AddedOp::ReserveInodes).
+/// Number of inode numbers in one [reservation](super::DeferredOp::ReserveInodes).
 #[doc(hidden)]
 pub const RESERVED_INODES: u64 = 4096;
 
@@ -52,7 +49,7 @@ impl DelegationId {
     }
 }
 
-/// What the holder has shown of one operation in a [sequence](super::AddedOp::Sequence).
+/// What the holder has shown of one operation in a [sequence](super::DeferredOp::Sequence).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequenceStep {
     /// When the holder accepted the operation. It takes the place of the leader's time.

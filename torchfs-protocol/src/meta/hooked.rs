@@ -1,8 +1,8 @@
 //! [`HookedMeta`]: a store with hooks, for tests that count, delay or fail chosen requests.
 
 use super::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, Heartbeat, HeartbeatReply, MembersReply,
-    MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse,
+    MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
 };
 use crate::error::Result;
 use async_trait::async_trait;
@@ -51,14 +51,6 @@ impl MetaStore for HookedMeta {
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.0.query(query).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        // The hook sees the queries that a `MetaQuery` can carry.
-        match query.to_base() {
-            Ok(base) => ExtendedAnswer::of_base(&query, self.query(base).await?),
-            Err(_) => self.0.inner().query_extended(query).await,
-        }
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

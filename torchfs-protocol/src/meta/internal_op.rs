@@ -1,5 +1,5 @@
-//! [`InternalOp`]: the changes of metadata that the leader makes by itself. Programs match the enum without a wildcard,
-//! so new ones belong to `ExtendedOp`.
+//! [`InternalOp`]: the changes of metadata that the leader makes by itself. New ones belong to
+//! [`FeatureOp`](super::FeatureOp).
 
 use super::types::{NodeState, Timestamp};
 use crate::ids::{ClientId, ClusterId, InodeId, MetaId, NodeId, ShardId, StripeId};

@@ -3,18 +3,14 @@
 //! There are two kinds of store: the RPC client of a metadata cluster ([`crate::rpc`]), and `memory::MemoryMeta`, a
 //! simple store in this process. The state machine of the cluster is tested against the latter.
 
-mod added_op;
-mod added_query;
 mod allocation_op;
 mod appended;
 mod cache;
 #[cfg(any(test, feature = "test-util"))]
 pub mod conformance;
+mod deferred_op;
 mod delegation;
-mod extended_op;
-mod extended_query;
-mod extended_request;
-mod extended_response;
+mod feature_op;
 mod feed;
 mod format_level;
 mod health;
@@ -33,9 +29,9 @@ pub mod memory;
 #[doc(hidden)]
 pub mod moves;
 mod name;
-mod nested_batch;
-mod old_encodings;
+mod old_requests;
 mod op;
+mod op_rules;
 mod open_files;
 mod origin;
 mod permissions;
@@ -47,11 +43,15 @@ mod recall_waits;
 mod receipt;
 mod repair;
 mod request;
+mod request_encoding;
 mod request_numbers;
+mod response_encoding;
 mod session;
-mod session_added;
+mod session_delegations;
 mod session_layer;
 mod session_maintenance;
+mod session_origins;
+mod session_quotas;
 mod session_snapshots;
 mod session_storage;
 mod snapshot;
@@ -63,30 +63,19 @@ mod uncommitted_stripes;
 mod verdict;
 mod versions;
 
-pub use added_op::AddedOp;
-pub use added_query::AddedQuery;
 #[doc(hidden)]
 pub use allocation_op::{ALLOCATION_OP_STRIPES_MAX, AllocationOp, ReleaseCause};
 pub(crate) use appended::Appended;
+pub use appended::Unused;
+pub use deferred_op::DeferredOp;
 #[doc(hidden)]
 pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
-pub use delegation::{
-    DelegationHolder, DelegationId, FORMAT_LEVEL_WRITE_BACK, HolderIdentity, SequenceStep, WriteBackSetting,
-};
-#[doc(hidden)]
-pub use extended_op::ExtendedOp;
-#[doc(hidden)]
-pub use extended_query::{ExtendedAnswer, ExtendedQuery, InodeXattrs, ORIGIN_OBJECTS_MAX};
-pub(crate) use extended_request::ExtendedRequest;
-pub(crate) use extended_response::DetailedError;
-#[doc(hidden)]
-pub use extended_response::ExtendedResponse;
+pub use delegation::{DelegationHolder, DelegationId, HolderIdentity, SequenceStep, WriteBackSetting};
+pub use feature_op::FeatureOp;
 #[doc(hidden)]
 pub use feed::ChangeObserver;
 pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
-pub use format_level::FORMAT_LEVEL;
-#[doc(hidden)]
-pub use format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7, FORMAT_LEVEL_0_8};
+pub use format_level::{FORMAT_LEVEL, FORMAT_LEVEL_14, FORMAT_LEVEL_MIN};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
 };
@@ -97,20 +86,15 @@ pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwne
 pub use machines::{MachineHealth, StorageMachine, StripeSpread};
 pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
 pub use name::{Name, XattrName};
-pub use nested_batch::{NestedBatch, NoBatch};
-#[doc(hidden)]
-pub use old_encodings::StoredOutcome;
-pub use op::{
-    FORMAT_LEVEL_HASHES, FORMAT_LEVEL_MEMBERS, FORMAT_LEVEL_REPAIR, FORMAT_LEVEL_VERSIONS, MetaOp, OpReply, OpRules,
-    RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level,
-};
+pub use op::{MetaOp, OpReply, RenameMode, XATTR_VALUES_BYTES_MAX, XattrMode, check_format_level};
+pub use op_rules::OpRules;
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
-pub use origin::{FORMAT_LEVEL_ORIGINS, OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
-pub use query::{MetaQuery, QueryReply};
+pub use origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+pub use query::{FeatureAnswer, FeatureQuery, InodeXattrs, MetaQuery, ORIGIN_OBJECTS_MAX, QueryReply};
 #[doc(hidden)]
 pub use quota::{
-    FORMAT_LEVEL_QUOTAS, LimitRoom, QuotaExcess, QuotaRoom, StorageRoom, TOTALS_MAX, TreeTotals, WriteRoom,
-    quota_exceeded, with_quota_detail,
+    LimitRoom, QuotaExcess, QuotaRoom, StorageRoom, TOTALS_MAX, TreeTotals, WriteRoom, quota_exceeded,
+    with_quota_detail,
 };
 pub use quota::{Quota, QuotaUsage, SnapshotUsage};
 #[doc(hidden)]
@@ -119,16 +103,18 @@ pub use recall_waits::RecallWaits;
 pub use receipt::Receipt;
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
+pub(crate) use request_encoding::TaggedRequest;
 #[doc(hidden)]
 pub use request_numbers::{ClientIdentity, EarlierOutcome, SentOp};
+pub(crate) use response_encoding::DetailedError;
+pub use response_encoding::StoredOutcome;
 pub use session::MetaSession;
 #[doc(hidden)]
 pub use session_layer::SessionLayer;
 #[doc(hidden)]
 pub use snapshot::{
-    BuildStep, ContentHash, FORMAT_LEVEL_SNAPSHOTS, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart,
-    SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotDetails, SnapshotIndex, SnapshotOp, SnapshotQuery,
-    check_snapshot_message, snapshot_name,
+    BuildStep, ContentHash, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart, SNAPSHOT_DETAILS_MAX, SnapshotAnswer,
+    SnapshotDetails, SnapshotIndex, SnapshotOp, SnapshotQuery, check_snapshot_message, snapshot_name,
 };
 pub use snapshot::{SnapshotInfo, SnapshotState, SnapshotTotals};
 pub use subdirectory::Subdirectory;
@@ -149,6 +135,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClientId;
 use crate::security::TokenId;
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use std::fmt::Debug;
 
 /// Stores the namespace.
@@ -205,19 +192,6 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
         Err(Error::new(ErrorKind::Unsupported, "this metadata is not in a cluster"))
     }
 
-    /// [`MetaStore::apply`] with the answers that [`OpReply`] lacks. The default knows those of release 0.2.
-    #[doc(hidden)]
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
-        let read = ExtendedResponse::of_base(&command.op);
-        self.apply(command).await.map(read)
-    }
-
-    /// Answers a query that [`MetaQuery`] lacks. The default knows those of release 0.2, and uses their old encodings.
-    #[doc(hidden)]
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?)
-    }
-
     /// The token with which requests are sent from now on. Answers that another token has got are invalid for it.
     #[doc(hidden)]
     fn token(&self) -> Option<TokenId> {
@@ -225,11 +199,18 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     }
 }
 
+impl dyn MetaStore {
+    /// [`MetaStore::query`] for a [`MetaQuery::Feature`].
+    pub fn query_feature(&self, query: FeatureQuery) -> BoxFuture<'_, Result<FeatureAnswer>> {
+        Box::pin(async move { self.query(query.into()).await?.into_feature() })
+    }
+}
+
 /// Sends a query. If it reads names, it does not wait for the delegations of `holder`.
 async fn query_as(store: &dyn MetaStore, holder: Option<ClientId>, query: MetaQuery) -> Result<QueryReply> {
     let Some(holder) = holder.filter(|_| query.reads_names()) else { return store.query(query).await };
-    match store.query_extended(ExtendedQuery::Names { holder, query }).await? {
-        ExtendedAnswer::Names(reply) => Ok(reply),
+    match store.query_feature(FeatureQuery::Names { holder, query }).await? {
+        FeatureAnswer::Names(reply) => Ok(reply),
         _ => Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
     }
 }

@@ -1,55 +1,34 @@
 //! All mutations of metadata.
 //!
 //! [`MetaOp`] is the write request, the Raft log entry, the input of the state machine's `match`, and the alphabet of
-//! the property tests. [`MetaOp::rules`] is a table of their permissions and format levels. Programs match the enum
-//! without a wildcard, so new operations belong to [`ExtendedOp`]. CONTRIBUTING.md lists the steps.
+//! the property tests. [`MetaOp::rules`] is a table of their permissions and format levels. New operations belong
+//! to [`FeatureOp`]. CONTRIBUTING.md lists the steps.
 
-use super::added_op::AddedOp;
-use super::delegation::FORMAT_LEVEL_WRITE_BACK;
-use super::extended_op::ExtendedOp;
+use super::appended::Unused;
+use super::deferred_op::DeferredOp;
+use super::feature_op::FeatureOp;
 use super::feed::ChangedObject;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7, FORMAT_LEVEL_0_8};
 use super::internal_op::InternalOp;
 use super::lock::{FileLock, LockAction};
-use super::maintenance::{BackupStep, MaintenanceOp};
 use super::name::{Name, XattrName};
-use super::nested_batch::{NestedBatch, NestedContent, NoBatch};
-use super::origin::FORMAT_LEVEL_ORIGINS;
-use super::publish::{FilePublication, PublishOp, PublishedContent, TRANSACTION_OPS_MAX};
-use super::quota::FORMAT_LEVEL_QUOTAS;
-use super::snapshot::SnapshotOp;
+use super::op_rules::{
+    CLUSTER_RULES, FILE_RULES, LEADER_RULES, OpRules, SHORT_VALUE_BYTES_MAX, UNBATCHED_RULES, is_short,
+};
+use super::publish::{PublishOp, TRANSACTION_OPS_MAX};
 use super::types::{Attr, AttrChange, ContentChange, IfExists, NewInode};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, NodeId, NodeUuid, ShardId, StripeId, Version};
 use crate::integrity::ShardHash;
 use crate::layout::Profile;
 use crate::placement::FailureDomain;
-use crate::security::{FORMAT_LEVEL_SCOPES, Permission, SecurityOp};
+use crate::security::{Permission, SecurityOp, TokenId};
 use crate::settings::BATCH_OPS_MAX;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// From this format level on, metadata stores the [hashes](crate::layout::Stripe::hashes) of shards.
-pub const FORMAT_LEVEL_HASHES: u32 = 4;
-
-/// From this format level on, shards can move to other nodes.
-pub const FORMAT_LEVEL_REPAIR: u32 = 5;
-
-/// From this format level on, metadata nodes can be added and removed, and backups restored.
-pub const FORMAT_LEVEL_MEMBERS: u32 = 6;
-
-/// From this format level on, [earlier versions](super::FileVersion) are kept.
-pub const FORMAT_LEVEL_VERSIONS: u32 = 7;
-
 /// Maximum size of the values of all extended attributes of one inode, from format level 8 on. An inode that has more
 /// keeps them, but they cannot grow.
 pub const XATTR_VALUES_BYTES_MAX: usize = 1 << 20;
-
-/// Maximum number of extents and stripes of a commit that is batched with other operations.
-const SHORT_CHANGE_MAX: usize = 64;
-
-/// Maximum size of an extended attribute's value in an operation that is batched with others.
-const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
 /// The treatment of an existing target in a rename.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,8 +145,8 @@ pub enum MetaOp {
         /// The erasure code.
         profile: Option<Profile>,
     },
-    /// Carries a newer operation, such as an [added one](MetaOp::added). Otherwise it is refused; see [`NestedBatch`].
-    NestedBatch(NestedBatch),
+    /// An operation of a feature, such as quotas or snapshots.
+    Feature(Box<FeatureOp>),
     /// Reports shards that a client found damaged or missing. Answers `Done`. Shards of unknown stripes are ignored.
     ReportShards(Vec<ShardId>),
     /// Registers a storage node, when it is new and after each restart. Answers `Registered`. Fails with `Exists` if
@@ -272,6 +251,8 @@ pub enum MetaOp {
         /// The new extents and their stripes. Its time is ignored.
         change: ContentChange,
     },
+    /// A batch inside a batch, without its operations. It occurs only in old logs, and fails with `InvalidInput`.
+    NestedBatch,
 }
 
 /// The answer to a [`MetaOp`].
@@ -281,8 +262,8 @@ pub enum OpReply {
     Done,
     /// The operation succeeded with this inode.
     Attr(Attr),
-    /// Cannot occur. [`MetaResponse`](super::MetaResponse) uses this variant number for a batch.
-    Batch(NoBatch),
+    /// Cannot occur. A [stored outcome](super::StoredOutcome) uses this variant number for a batch.
+    Batch(Unused),
     /// The storage node is registered.
     Registered {
         /// Its number.
@@ -313,19 +294,10 @@ pub enum OpReply {
         /// The conflicting lock; `None` if the request succeeded.
         conflict: Option<FileLock>,
     },
-}
-
-/// What nodes and clients need to know about an operation, besides its effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OpRules {
-    /// What the sender must be permitted to do.
-    pub(crate) permission: Permission,
-    /// See [`MetaOp::format_level`].
-    format_level: u32,
-    /// Whether it is small and fast, so that clients batch it with others.
-    pub(super) is_batched: bool,
-    /// Whether it adds records to the state. Then it is refused while the disks of the metadata nodes are full.
-    pub adds_records: bool,
+    /// The first of the reserved inode numbers.
+    ReservedInodes(InodeId),
+    /// The number of the new snapshot.
+    SnapshotBegun(u64),
 }
 
 /// Checks that a cluster at the format level `active` can apply a change that needs the level `needed`.
@@ -344,30 +316,22 @@ pub fn check_format_level(needed: u32, active: u32) -> Result<()> {
     Err(Error::new(ErrorKind::Unsupported, message))
 }
 
-/// Whether a change of content is small enough to be batched.
-fn is_short(change: &ContentChange) -> bool {
-    change.extents.len() + change.stripes.len() <= SHORT_CHANGE_MAX
-}
-
 impl MetaOp {
-    /// The operation of release 0.2 that this one carries.
-    #[must_use]
-    pub fn added(&self) -> Option<&AddedOp> {
-        self.extended()?.added()
+    /// The payload of [`MetaOp::Feature`].
+    pub fn feature(&self) -> Option<&FeatureOp> {
+        if let MetaOp::Feature(op) = self { Some(op) } else { None }
     }
 
-    /// The operation that this one carries, if that is newer than this enum.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn extended(&self) -> Option<&ExtendedOp> {
-        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self { Some(op) } else { None }
+    /// The payload of [`FeatureOp::Deferred`].
+    pub fn deferred(&self) -> Option<&DeferredOp> {
+        if let Some(FeatureOp::Deferred(op)) = self.feature() { Some(op) } else { None }
     }
 
-    /// The operation of publishing that this one carries.
+    /// The payload of [`FeatureOp::Publish`].
     #[doc(hidden)]
     #[must_use]
     pub fn publishing(&self) -> Option<&PublishOp> {
-        if let Some(ExtendedOp::Publish(op)) = self.extended() { Some(op) } else { None }
+        if let Some(FeatureOp::Publish(op)) = self.feature() { Some(op) } else { None }
     }
 
     /// # Errors
@@ -385,107 +349,67 @@ impl MetaOp {
     }
 
     /// If the operation begins a snapshot, makes the token of its connection the maker.
-    pub(crate) fn set_snapshot_maker(
-        &mut self,
-        token: Option<crate::security::TokenId>,
-        format_level: impl Fn() -> u32,
-    ) {
-        if let MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) = self
-            && let ExtendedOp::Snapshot(op) = &mut **op
+    pub(crate) fn set_snapshot_maker(&mut self, token: Option<TokenId>) {
+        if let MetaOp::Feature(op) = self
+            && let FeatureOp::Snapshot(op) = &mut **op
         {
-            op.set_maker(token, format_level());
+            op.set_maker(token);
         }
     }
 
     /// Whether clients may propose the operation.
-    #[must_use]
     pub fn is_public(&self) -> bool {
-        !matches!(self, MetaOp::Internal(_)) && self.extended().is_none_or(ExtendedOp::is_public)
+        self.rules().is_public
     }
 
-    /// The table of all operations. Every operation needs a row. Its format level is the one that its first release
-    /// introduced.
-    #[must_use]
+    /// The table of all operations. Every operation needs a row.
     pub fn rules(&self) -> OpRules {
-        let (permission, format_level) = (Permission::ChangeFiles, 1);
-        let file = OpRules { permission, format_level, is_batched: true, adds_records: false };
-        let cluster = OpRules { permission: Permission::Administer, is_batched: false, ..file };
-        let commit = |change: &ContentChange| {
-            let adds_records = !change.extents.is_empty() || !change.holes.is_empty();
-            OpRules { is_batched: is_short(change), adds_records, ..file }
-        };
         match self {
             MetaOp::Create { content, .. } => {
-                OpRules { is_batched: content.as_ref().is_none_or(is_short), adds_records: true, ..file }
+                OpRules { is_batched: content.as_ref().is_none_or(is_short), adds_records: true, ..FILE_RULES }
             }
-            MetaOp::Link { .. } => OpRules { adds_records: true, ..file },
-            MetaOp::Unlink { .. } | MetaOp::Rmdir { .. } | MetaOp::Rename { .. } | MetaOp::SetAttr { .. } => file,
-            MetaOp::Commit { change, .. } => commit(change),
-            MetaOp::CommitIfVersion { change, .. } => OpRules { format_level: 2, ..commit(change) },
-            MetaOp::MoveExtents { change, .. } => OpRules { format_level: FORMAT_LEVEL_VERSIONS, ..commit(change) },
+            MetaOp::Link { .. } | MetaOp::RestoreVersion { .. } => OpRules { adds_records: true, ..FILE_RULES },
+            MetaOp::Unlink { .. }
+            | MetaOp::Rmdir { .. }
+            | MetaOp::Rename { .. }
+            | MetaOp::SetAttr { .. }
+            | MetaOp::RemoveXattr { .. } => FILE_RULES,
+            MetaOp::Commit { change, .. }
+            | MetaOp::CommitIfVersion { change, .. }
+            | MetaOp::MoveExtents { change, .. } => {
+                let adds_records = !change.extents.is_empty() || !change.holes.is_empty();
+                OpRules { is_batched: is_short(change), adds_records, ..FILE_RULES }
+            }
             MetaOp::SetXattr { value, .. } => {
-                OpRules { is_batched: value.len() <= SHORT_VALUE_BYTES_MAX, adds_records: true, ..file }
+                OpRules { is_batched: value.len() <= SHORT_VALUE_BYTES_MAX, adds_records: true, ..FILE_RULES }
             }
-            MetaOp::RemoveXattr { .. } => file,
-            MetaOp::SetProfile { .. } => OpRules { is_batched: false, adds_records: true, ..file },
-            MetaOp::RestoreVersion { .. } => {
-                OpRules { format_level: FORMAT_LEVEL_VERSIONS, adds_records: true, ..file }
-            }
-            MetaOp::DropVersions(_) | MetaOp::SetRetention { .. } => {
-                OpRules { format_level: FORMAT_LEVEL_VERSIONS, is_batched: false, ..file }
-            }
+            MetaOp::SetProfile { .. } => OpRules { adds_records: true, ..UNBATCHED_RULES },
+            MetaOp::DropVersions(_) | MetaOp::SetRetention { .. } => UNBATCHED_RULES,
             // Programs lock files that they only read. Operations that wait for the lock must not be sent with it.
-            MetaOp::SetLock { .. } => {
-                OpRules { permission: Permission::ReadFiles, format_level: 2, is_batched: false, ..file }
+            MetaOp::SetLock { .. } => OpRules { permission: Permission::ReadFiles, ..UNBATCHED_RULES },
+            MetaOp::ReportShards(_) => OpRules { permission: Permission::ReadShards, ..CLUSTER_RULES },
+            MetaOp::Register { uuid, .. } => OpRules { permission: Permission::ActAsNode(*uuid), ..CLUSTER_RULES },
+            MetaOp::MoveShard { .. } => OpRules { permission: Permission::ReportShards, ..FILE_RULES },
+            MetaOp::ReportHashes { .. } | MetaOp::ReportGoodShards(_) => {
+                OpRules { permission: Permission::ReportShards, ..CLUSTER_RULES }
             }
-            MetaOp::ReportShards(_) => OpRules { permission: Permission::ReadShards, ..cluster },
-            MetaOp::Register { uuid, .. } => OpRules { permission: Permission::ActAsNode(*uuid), ..cluster },
-            MetaOp::ReportGoodShards(_) => OpRules { permission: Permission::ReportShards, format_level: 2, ..cluster },
-            MetaOp::MoveShard { .. } => {
-                OpRules { permission: Permission::ReportShards, format_level: FORMAT_LEVEL_REPAIR, ..file }
+            MetaOp::SetDraining { .. } | MetaOp::SetRebalancing(_) | MetaOp::RemoveNode(_) | MetaOp::Security(_) => {
+                CLUSTER_RULES
             }
-            MetaOp::ReportHashes { .. } => {
-                OpRules { permission: Permission::ReportShards, format_level: FORMAT_LEVEL_REPAIR, ..cluster }
-            }
-            MetaOp::SetDraining { .. } | MetaOp::SetRebalancing(_) => {
-                OpRules { format_level: FORMAT_LEVEL_REPAIR, ..cluster }
-            }
-            MetaOp::RemoveNode(_) => OpRules { format_level: 2, ..cluster },
-            MetaOp::Security(SecurityOp::ReplaceAuthority(_)) => OpRules { format_level: 5, ..cluster },
-            MetaOp::Security(_) => OpRules { format_level: 4, ..cluster },
-            MetaOp::Internal(op) => OpRules { format_level: op.format_level(), ..cluster },
-            MetaOp::NestedBatch(_) => self.extended().map_or(cluster, |op| op.rules(file, cluster)),
+            MetaOp::Internal(_) | MetaOp::NestedBatch => LEADER_RULES,
+            MetaOp::Feature(op) => op.rules(),
         }
     }
 
-    /// The format level that the cluster needs before the log may contain this operation, because earlier releases
-    /// cannot decode it.
-    #[must_use]
-    pub fn format_level(&self) -> u32 {
-        let has_hashes = |change: &ContentChange| change.stripes.iter().any(|stripe| !stripe.hashes.is_empty());
-        let level = self.rules().format_level;
-        if self.content().is_some_and(has_hashes) { level.max(FORMAT_LEVEL_HASHES) } else { level }
-    }
-
     /// The change of content in the operation.
-    #[must_use]
     pub fn content(&self) -> Option<&ContentChange> {
         match self {
             MetaOp::Create { content, .. } => content.as_ref(),
             MetaOp::Commit { change, .. }
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
-            _ => match self.extended()? {
-                ExtendedOp::Publish(PublishOp::File(file)) => match &file.content {
-                    PublishedContent::Stored(change) => Some(change),
-                    PublishedContent::Lazy(_) => None,
-                },
-                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
-                    Some(content)
-                }
-                ExtendedOp::SeparateExtents { change, .. } => Some(change),
-                _ => None,
-            },
+            MetaOp::Feature(op) => op.content(),
+            _ => None,
         }
     }
 
@@ -495,17 +419,7 @@ impl MetaOp {
             MetaOp::Commit { change, .. }
             | MetaOp::CommitIfVersion { change, .. }
             | MetaOp::MoveExtents { change, .. } => Some(change),
-            MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) => match &mut **op {
-                ExtendedOp::Publish(PublishOp::File(file)) => match &mut file.content {
-                    PublishedContent::Stored(change) => Some(change),
-                    PublishedContent::Lazy(_) => None,
-                },
-                ExtendedOp::Snapshot(SnapshotOp::AddIndex { content, .. } | SnapshotOp::RenewIndex { content, .. }) => {
-                    Some(content)
-                }
-                ExtendedOp::SeparateExtents { change, .. } => Some(change),
-                _ => None,
-            },
+            MetaOp::Feature(op) => op.content_mut(),
             _ => None,
         }
     }
@@ -534,8 +448,8 @@ impl MetaOp {
             | MetaOp::RemoveXattr { ino, .. }
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            MetaOp::NestedBatch(_) => self.extended().map(ExtendedOp::touches).unwrap_or_default(),
-            MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
+            MetaOp::Feature(op) => op.touches(),
+            MetaOp::NestedBatch | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
             MetaOp::SetRebalancing(_) | MetaOp::DropVersions(_) => Vec::new(),
@@ -561,8 +475,8 @@ impl MetaOp {
             | MetaOp::SetProfile { ino, .. }
             | MetaOp::SetRetention { ino, .. }
             | MetaOp::SetLock { ino, .. } => vec![ino],
-            MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(op))) => op.inodes_mut(),
-            MetaOp::NestedBatch(_) | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
+            MetaOp::Feature(op) => op.inodes_mut(),
+            MetaOp::NestedBatch | MetaOp::ReportShards(_) | MetaOp::ReportGoodShards(_) => Vec::new(),
             MetaOp::Security(_) => Vec::new(),
             MetaOp::Register { .. } | MetaOp::Internal(_) | MetaOp::RemoveNode(_) => Vec::new(),
             MetaOp::MoveShard { .. } | MetaOp::ReportHashes { .. } | MetaOp::SetDraining { .. } => Vec::new(),
@@ -571,223 +485,43 @@ impl MetaOp {
     }
 }
 
-impl From<AddedOp> for MetaOp {
-    fn from(op: AddedOp) -> Self {
-        ExtendedOp::Added(op).into()
+impl From<DeferredOp> for MetaOp {
+    fn from(op: DeferredOp) -> Self {
+        FeatureOp::Deferred(op).into()
     }
 }
 
 #[doc(hidden)]
-impl From<ExtendedOp> for MetaOp {
-    fn from(op: ExtendedOp) -> Self {
-        MetaOp::NestedBatch(NestedBatch(NestedContent::Extended(Box::new(op))))
+impl From<FeatureOp> for MetaOp {
+    fn from(op: FeatureOp) -> Self {
+        MetaOp::Feature(Box::new(op))
     }
 }
 
 #[doc(hidden)]
 impl From<PublishOp> for MetaOp {
     fn from(op: PublishOp) -> Self {
-        ExtendedOp::Publish(op).into()
-    }
-}
-
-impl FilePublication {
-    fn is_short(&self) -> bool {
-        let values = self.attributes.iter().map(|(name, value)| name.as_bytes().len() + value.len());
-        values.sum::<usize>() <= SHORT_VALUE_BYTES_MAX
-            && match &self.content {
-                PublishedContent::Stored(change) => is_short(change),
-                PublishedContent::Lazy(object) => object.extent_count() <= SHORT_CHANGE_MAX as u64,
-            }
-    }
-}
-
-impl ExtendedOp {
-    /// The rows of [`MetaOp::rules`]. `file` and `cluster` are the usual rules for changes of files and of the cluster.
-    fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
-        match self {
-            ExtendedOp::Added(op) => op.rules(file, cluster),
-            ExtendedOp::Publish(op) => OpRules {
-                format_level: FORMAT_LEVEL_0_5,
-                is_batched: matches!(op, PublishOp::File(file) if file.is_short()),
-                adds_records: !matches!(op, PublishOp::Transaction { .. }),
-                ..file
-            },
-            ExtendedOp::RecordFileHashes(..) => OpRules { format_level: FORMAT_LEVEL_0_5, is_batched: false, ..file },
-            ExtendedOp::RevertToOrigin { .. } => {
-                OpRules { format_level: FORMAT_LEVEL_0_8, is_batched: false, adds_records: true, ..file }
-            }
-            ExtendedOp::SeparateExtents { change, .. } => {
-                OpRules { format_level: FORMAT_LEVEL_0_8, is_batched: is_short(change), adds_records: true, ..file }
-            }
-            ExtendedOp::Allocation(op) => {
-                let usual = if op.is_public() { file } else { cluster };
-                OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: false, ..usual }
-            }
-            ExtendedOp::SetQuota { .. } | ExtendedOp::CountEntries(_) => {
-                OpRules { format_level: FORMAT_LEVEL_QUOTAS, ..cluster }
-            }
-            ExtendedOp::Snapshot(op) => {
-                let adds_records = matches!(
-                    op,
-                    SnapshotOp::Begin { .. }
-                        | SnapshotOp::BeginWith { .. }
-                        | SnapshotOp::SetHashes(_)
-                        | SnapshotOp::AddIndex { .. }
-                        | SnapshotOp::RenewIndex { .. }
-                );
-                let usual = if op.is_for_administrators() { cluster } else { file };
-                OpRules { format_level: op.format_level(), is_batched: false, adds_records, ..usual }
-            }
-            ExtendedOp::SetSnapshotQuota { .. } => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
-            ExtendedOp::CreateToken(..) => OpRules { format_level: FORMAT_LEVEL_SCOPES, ..cluster },
-            ExtendedOp::Maintenance(MaintenanceOp::NoteCopy { .. }) => {
-                OpRules { format_level: FORMAT_LEVEL_0_5, adds_records: true, ..file }
-            }
-            ExtendedOp::Maintenance(MaintenanceOp::ExpireForwards | MaintenanceOp::Backup(BackupStep::Confirm(..))) => {
-                OpRules { format_level: FORMAT_LEVEL_0_6, ..cluster }
-            }
-            ExtendedOp::Maintenance(
-                MaintenanceOp::SetTolerance(_) | MaintenanceOp::StoreTolerances(_) | MaintenanceOp::NoteEarlyExpiry(_),
-            ) => OpRules { format_level: FORMAT_LEVEL_0_7, ..cluster },
-            ExtendedOp::Maintenance(MaintenanceOp::ClaimParity { .. }) => {
-                OpRules { permission: Permission::ReportShards, format_level: FORMAT_LEVEL_0_8, ..cluster }
-            }
-            ExtendedOp::Maintenance(MaintenanceOp::RecoverRevocations { .. }) => {
-                OpRules { format_level: FORMAT_LEVEL_0_8, ..cluster }
-            }
-            ExtendedOp::Maintenance(_) => OpRules { format_level: FORMAT_LEVEL_0_5, ..cluster },
-            ExtendedOp::RecoverScope(..) => OpRules { format_level: FORMAT_LEVEL_0_4, ..cluster },
-            ExtendedOp::HoldAppends { .. } => {
-                OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, adds_records: true, ..file }
-            }
-            ExtendedOp::AbandonDelegation(_) => OpRules { format_level: FORMAT_LEVEL_0_4, is_batched: false, ..file },
-        }
-    }
-
-    /// See [`MetaOp::is_public`].
-    fn is_public(&self) -> bool {
-        match self {
-            ExtendedOp::Added(_) | ExtendedOp::SetQuota { .. } | ExtendedOp::CreateToken(..) => true,
-            ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => true,
-            ExtendedOp::SetSnapshotQuota { .. } | ExtendedOp::Publish(_) => true,
-            ExtendedOp::Snapshot(op) => op.is_public(),
-            ExtendedOp::Allocation(op) => op.is_public(),
-            ExtendedOp::RecordFileHashes(..) | ExtendedOp::RevertToOrigin { .. } => true,
-            ExtendedOp::SeparateExtents { .. } => true,
-            ExtendedOp::Maintenance(op) => !matches!(
-                op,
-                MaintenanceOp::Backup(_)
-                    | MaintenanceOp::ExpireForwards
-                    | MaintenanceOp::StoreTolerances(_)
-                    | MaintenanceOp::NoteEarlyExpiry(_)
-                    | MaintenanceOp::RecoverRevocations { .. }
-            ),
-            ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) => false,
-        }
-    }
-
-    /// See [`MetaOp::touches`].
-    fn touches(&self) -> Vec<ChangedObject> {
-        match self {
-            ExtendedOp::Added(op) => op.touches(),
-            ExtendedOp::Publish(op) => op.touches(),
-            ExtendedOp::SetQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            ExtendedOp::SetSnapshotQuota { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            ExtendedOp::RevertToOrigin { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            ExtendedOp::SeparateExtents { ino, .. } => vec![ChangedObject::Inode(*ino)],
-            ExtendedOp::Snapshot(op) => op.touches(),
-            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
-            ExtendedOp::CountEntries(_) | ExtendedOp::RecoverScope(..) | ExtendedOp::CreateToken(..) => Vec::new(),
-            ExtendedOp::HoldAppends { .. } | ExtendedOp::AbandonDelegation(_) => Vec::new(),
-        }
-    }
-
-    /// The inode numbers in the operation.
-    fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
-        match self {
-            ExtendedOp::Added(op) => op.inodes_mut(),
-            ExtendedOp::Publish(op) => op.inodes_mut(),
-            ExtendedOp::SetQuota { ino, .. } | ExtendedOp::HoldAppends { directory: ino, .. } => vec![ino],
-            ExtendedOp::SetSnapshotQuota { ino, .. } | ExtendedOp::RevertToOrigin { ino, .. } => vec![ino],
-            ExtendedOp::SeparateExtents { ino, .. } => vec![ino],
-            ExtendedOp::Snapshot(op) => op.inodes_mut(),
-            ExtendedOp::Allocation(_) | ExtendedOp::Maintenance(_) | ExtendedOp::RecordFileHashes(..) => Vec::new(),
-            ExtendedOp::RecoverScope(_, scope) => scope.iter_mut().map(|each| &mut each.ino).collect(),
-            ExtendedOp::CreateToken(_, description) => description.scope.iter_mut().map(|each| &mut each.ino).collect(),
-            ExtendedOp::CountEntries(_) | ExtendedOp::AbandonDelegation(_) => Vec::new(),
-        }
-    }
-}
-
-impl AddedOp {
-    /// See [`ExtendedOp::rules`].
-    fn rules(&self, file: OpRules, cluster: OpRules) -> OpRules {
-        let write_back = OpRules { format_level: FORMAT_LEVEL_WRITE_BACK, is_batched: false, ..file };
-        match self {
-            AddedOp::SetWriteBack { .. } | AddedOp::Sequence { .. } | AddedOp::ReturnDelegation(_) => write_back,
-            // While the disks are full, programs must get their errors at once.
-            AddedOp::Delegate { .. } | AddedOp::ReserveInodes(_) => OpRules { adds_records: true, ..write_back },
-            AddedOp::RecallDelegation { .. } => OpRules { format_level: FORMAT_LEVEL_WRITE_BACK, ..cluster },
-            AddedOp::CreateOrigin(_) => OpRules { format_level: FORMAT_LEVEL_ORIGINS, adds_records: true, ..cluster },
-            AddedOp::CreateLazy { object, xattr, .. } => {
-                let is_batched = object.extent_count() <= SHORT_CHANGE_MAX as u64
-                    && xattr.as_ref().is_none_or(|(_, value)| value.len() <= SHORT_VALUE_BYTES_MAX);
-                OpRules { format_level: FORMAT_LEVEL_ORIGINS, is_batched, adds_records: true, ..file }
-            }
-        }
-    }
-
-    /// See [`MetaOp::touches`].
-    fn touches(&self) -> Vec<ChangedObject> {
-        match self {
-            AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. } => {
-                vec![ChangedObject::Inode(*ino)]
-            }
-            AddedOp::CreateOrigin(_) | AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) => Vec::new(),
-            AddedOp::RecallDelegation { .. } | AddedOp::Sequence { .. } => Vec::new(),
-            AddedOp::CreateLazy { parent, name, .. } => {
-                vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
-            }
-        }
-    }
-
-    /// The inode numbers in the operation.
-    fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
-        match self {
-            AddedOp::SetWriteBack { ino, .. } | AddedOp::Delegate { directory: ino, .. } => vec![ino],
-            AddedOp::CreateOrigin(_) | AddedOp::ReserveInodes(_) | AddedOp::ReturnDelegation(_) => Vec::new(),
-            AddedOp::RecallDelegation { .. } | AddedOp::Sequence { .. } => Vec::new(),
-            AddedOp::CreateLazy { parent, .. } => vec![parent],
-        }
-    }
-}
-
-impl InternalOp {
-    fn format_level(&self) -> u32 {
-        match self {
-            InternalOp::CollectInodes(_)
-            | InternalOp::DropShards(_)
-            | InternalOp::CountStripes
-            | InternalOp::SetRemoval { .. }
-            | InternalOp::SkipNumbers { .. }
-            | InternalOp::ForgetNode(_)
-            | InternalOp::ExpireLocks(_) => 2,
-            InternalOp::UseToken { .. } | InternalOp::ShareAuthority(_) => 4,
-            InternalOp::UseMetaId(_) | InternalOp::ConfirmRestore => FORMAT_LEVEL_MEMBERS,
-            InternalOp::BeginBackup => FORMAT_LEVEL_VERSIONS,
-            _ => 1,
-        }
+        FeatureOp::Publish(op).into()
     }
 }
 
 impl OpReply {
+    /// The reply as a batch or a short [stored outcome](super::StoredOutcome) has it. Replicas must agree on these bytes.
+    pub fn into_short(self) -> OpReply {
+        match self {
+            OpReply::ReservedInodes(first) => OpReply::Stripes(StripeId(first.0)),
+            OpReply::SnapshotBegun(_) => OpReply::Done,
+            reply => reply,
+        }
+    }
+
     /// The inode that the answer describes.
     #[must_use]
     pub fn attr(&self) -> Option<&Attr> {
         match self {
             OpReply::Attr(attr) | OpReply::Named { attr, .. } | OpReply::Renamed { moved: attr, .. } => Some(attr),
             OpReply::Done | OpReply::Registered { .. } | OpReply::Stripes(_) | OpReply::Lock { .. } => None,
+            OpReply::ReservedInodes(_) | OpReply::SnapshotBegun(_) => None,
             OpReply::Batch(never) => match *never {},
         }
     }
@@ -801,6 +535,7 @@ impl OpReply {
                 [moved.ino].into_iter().chain(*other).map(ChangedObject::Inode).collect()
             }
             OpReply::Done | OpReply::Registered { .. } | OpReply::Stripes(_) | OpReply::Lock { .. } => Vec::new(),
+            OpReply::ReservedInodes(_) | OpReply::SnapshotBegun(_) => Vec::new(),
             OpReply::Batch(never) => match *never {},
         }
     }
@@ -812,6 +547,7 @@ impl OpReply {
             OpReply::Named { attr, folder } => vec![&mut attr.ino, &mut folder.ino],
             OpReply::Renamed { moved, other } => [&mut moved.ino].into_iter().chain(other).collect(),
             OpReply::Done | OpReply::Registered { .. } | OpReply::Stripes(_) => Vec::new(),
+            OpReply::ReservedInodes(_) | OpReply::SnapshotBegun(_) => Vec::new(),
             OpReply::Batch(never) => match *never {},
         }
     }

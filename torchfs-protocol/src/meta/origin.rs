@@ -10,9 +10,6 @@ use crate::layout::Extent;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// From this format level on, the content of a file can be at an origin.
-pub const FORMAT_LEVEL_ORIGINS: u32 = 8;
-
 /// Maximum size of the texts of an [`OriginRecord`] together, and of those of an [`OriginObject`].
 const TEXT_BYTES_MAX: usize = 8192;
 

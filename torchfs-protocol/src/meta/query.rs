@@ -1,6 +1,10 @@
 //! All queries of metadata, and their answers.
 //!
-//! Programs match these enums without a wildcard, so new queries belong to `ExtendedQuery`.
+//! New queries belong to [`FeatureQuery`].
+
+mod feature;
+
+pub use feature::{FeatureAnswer, FeatureQuery, InodeXattrs, ORIGIN_OBJECTS_MAX};
 
 use super::health::{Health, NodeShard, StripeCondition, StripeUsage};
 use super::lock::FileLock;
@@ -8,11 +12,13 @@ use super::name::{Name, XattrName};
 use super::repair::{RepairStatus, ShardMove};
 use super::types::{Attr, ClusterMap, Content, FsStat, Listing, Resolved, Status};
 use super::versions::{RetainedTotals, VersionListing};
-use crate::ids::{InodeId, NodeId, ShardId, StripeId};
+use crate::error::{Error, ErrorKind, Result};
+use crate::ids::{ClientId, InodeId, NodeId, ShardId, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe};
 use crate::security::SecurityState;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use std::time::Duration;
 
 /// A query. Queries are linearizable: the answer reflects every mutation that was acknowledged before the query.
@@ -124,6 +130,8 @@ pub enum MetaQuery {
     Retention(InodeId),
     /// What all earlier versions take together. Answers `RetainedTotals`.
     RetainedTotals,
+    /// A query of a feature, such as quotas or snapshots. Answers `Feature`.
+    Feature(#[serde(deserialize_with = "refuse_nesting")] Box<FeatureQuery>),
 }
 
 /// The answer to a [`MetaQuery`].
@@ -179,10 +187,50 @@ pub enum QueryReply {
     Retention(Duration, bool),
     /// What all earlier versions take together.
     RetainedTotals(RetainedTotals),
+    /// The answer to a [`FeatureQuery`].
+    Feature(#[serde(deserialize_with = "refuse_nesting")] Box<FeatureAnswer>),
+}
+
+/// The queries and answers of features have messages of their own. They contain plain ones, so input could otherwise nest
+/// without limit.
+fn refuse_nesting<'de, D: Deserializer<'de>, T>(_: D) -> Result<T, D::Error> {
+    Err(D::Error::custom("a feature's query or answer inside a plain one"))
+}
+
+impl From<FeatureQuery> for MetaQuery {
+    fn from(query: FeatureQuery) -> Self {
+        MetaQuery::Feature(Box::new(query))
+    }
+}
+
+impl From<FeatureAnswer> for QueryReply {
+    fn from(answer: FeatureAnswer) -> Self {
+        QueryReply::Feature(Box::new(answer))
+    }
+}
+
+impl QueryReply {
+    /// The payload of [`QueryReply::Feature`]. Fails with `Protocol` for another reply.
+    pub fn into_feature(self) -> Result<FeatureAnswer> {
+        match self {
+            QueryReply::Feature(answer) => Ok(*answer),
+            _ => Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
+        }
+    }
 }
 
 impl MetaQuery {
-    /// The inode number in the query.
+    /// The payload of [`MetaQuery::Feature`].
+    pub fn feature(&self) -> Option<&FeatureQuery> {
+        if let MetaQuery::Feature(query) = self { Some(query) } else { None }
+    }
+
+    /// The client whose delegations the query does not wait for.
+    pub fn sender(&self) -> Option<ClientId> {
+        if let Some(FeatureQuery::Names { holder, .. }) = self.feature() { Some(*holder) } else { None }
+    }
+
+    /// The inode number in a plain query.
     pub(super) fn inode_mut(&mut self) -> Option<&mut InodeId> {
         match self {
             MetaQuery::Lookup { parent: ino, .. }
@@ -194,7 +242,7 @@ impl MetaQuery {
             MetaQuery::Xattr { ino, .. } | MetaQuery::Xattrs(ino) | MetaQuery::Profile(ino) => Some(ino),
             MetaQuery::Lock { ino, .. } | MetaQuery::Versions { ino, .. } | MetaQuery::Retention(ino) => Some(ino),
             MetaQuery::FsStat | MetaQuery::Map | MetaQuery::Status | MetaQuery::Health => None,
-            MetaQuery::RetainedTotals => None,
+            MetaQuery::RetainedTotals | MetaQuery::Feature(_) => None,
             MetaQuery::Security | MetaQuery::BadShards | MetaQuery::ShardHashes(_) => None,
             MetaQuery::StripeRecords(_) | MetaQuery::StripeUsage(_) => None,
             MetaQuery::ShardMoves(_) | MetaQuery::Repair => None,

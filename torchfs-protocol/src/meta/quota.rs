@@ -6,10 +6,6 @@ use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 use std::ops::{AddAssign, Neg};
 
-/// From this format level on, directories have totals and can have quotas.
-#[doc(hidden)]
-pub const FORMAT_LEVEL_QUOTAS: u32 = 9;
-
 /// Maximum number of directories in one query for totals, and of quotas in one answer.
 #[doc(hidden)]
 pub const TOTALS_MAX: usize = 4096;

@@ -1,7 +1,7 @@
 //! [`RecallWaits`]: lets the requests of a store without a leader wait for delegations. The holders are in the same
 //! process as the store and end with it, so none is revoked.
 
-use super::{AddedOp, MetaOp, MetaRequest};
+use super::{DeferredOp, MetaOp, MetaRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::holder_waits::blocking_holder;
 use crate::settings::META_DEADLINE;
@@ -65,6 +65,6 @@ impl RecallWaits {
     /// Whether a request asks for a delegation.
     #[must_use]
     pub fn delegates(request: &MetaRequest) -> bool {
-        request.ops().iter().filter_map(MetaOp::added).any(|op| matches!(op, AddedOp::Delegate { .. }))
+        request.ops().iter().filter_map(MetaOp::deferred).any(|op| matches!(op, DeferredOp::Delegate { .. }))
     }
 }

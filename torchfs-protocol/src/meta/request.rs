@@ -1,6 +1,7 @@
 //! The content of a [`Command`](super::Command) and its answer: one operation or a batch.
 //!
-//! The types rule out a batch inside a batch, so input cannot nest deeply. `old_encodings.rs` has their encoding.
+//! The types rule out a batch inside a batch, so input cannot nest deeply. `request_encoding.rs` and
+//! `response_encoding.rs` have their encodings.
 
 use super::feed::ChangedObject;
 use super::op::{MetaOp, OpReply};
@@ -72,10 +73,10 @@ impl MetaRequest {
         self.ops().iter().all(MetaOp::is_public)
     }
 
-    /// The format level that the cluster must have for it; see [`MetaOp::format_level`].
-    #[must_use]
-    pub fn format_level(&self) -> u32 {
-        self.ops().iter().map(MetaOp::format_level).max().unwrap_or(1)
+    /// The format level that the cluster needs before its log may contain the request. `None` if every cluster that
+    /// serves clients has it.
+    pub fn format_level(&self) -> Option<u32> {
+        self.ops().iter().filter_map(|op| op.rules().format_level).max()
     }
 
     /// The names and inodes that it mentions; see [`MetaOp::touches`].

@@ -2,7 +2,7 @@
 //!
 //! A later process sends nothing of its own until metadata refuses all numbers of the earlier ones.
 
-use super::{Command, ExtendedResponse, MetaRequest, MetaStore, OpReply};
+use super::{Command, MetaRequest, MetaResponse, MetaStore, OpReply};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, RequestId};
 use parking_lot::Mutex;
@@ -103,9 +103,9 @@ impl RequestNumbers {
     }
 
     /// An empty batch with the number of an earlier request gets the answer of that, or else takes its place.
-    async fn send_nothing(&self, store: &dyn MetaStore, sequence: u64, below: u64) -> Result<ExtendedResponse> {
+    async fn send_nothing(&self, store: &dyn MetaStore, sequence: u64, below: u64) -> Result<MetaResponse> {
         let request = RequestId { client: self.client, sequence };
-        store.apply_extended(Command { request, answered_below: below, op: MetaRequest::Batch(Vec::new()) }).await
+        store.apply(Command { request, answered_below: below, op: MetaRequest::Batch(Vec::new()) }).await
     }
 
     pub async fn earlier_outcome(&self, store: &dyn MetaStore, sent: SentOp) -> Result<EarlierOutcome> {

@@ -2,27 +2,28 @@
 //! batches concurrent requests, and has a typed method for each operation.
 
 use super::cache::{Freshness, MetaCache};
+use super::publish::FailedSave;
 use super::receipt::{self, CarriedReceipts};
 use super::request_numbers::{ClientIdentity, EarlierOutcome, RequestNumbers, SentOp};
 use super::session_layer::SessionLayer;
 use super::uncommitted_stripes::UncommittedStripes;
 use super::{
-    Attr, AttrChange, ChangeObserver, ChangedObject, Content, ContentChange, ExtendedAnswer, ExtendedOp, ExtendedQuery,
-    ExtendedResponse, FileLock, IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaStore,
-    Name, NewInode, OpReply, QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer,
-    XattrMode, XattrName,
+    Attr, AttrChange, ChangeObserver, ChangedObject, Content, ContentChange, FeatureAnswer, FeatureQuery, FileLock,
+    IfExists, LeaseRequest, Listing, LockAction, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name,
+    NewInode, OpReply, QueryReply, RenameMode, Resolved, RetainedTotals, VersionListing, Watch, WatchAnswer, XattrMode,
+    XattrName,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::home_runtime::HomeRuntime;
 use crate::ids::{ClientId, InodeId};
 use crate::layout::Profile;
-use crate::security::{SecurityOp, SecurityState, TokenId};
+use crate::security::{SecurityOp, SecurityState, TokenDescription, TokenId};
 use crate::settings::{LEADER_SILENCE_MAX, META_DEADLINE, WATCH_WAIT};
 use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -74,14 +75,14 @@ impl RequestSender {
         self.home.bind(layer.admit(ops)).await
     }
 
-    async fn send(&self, op: MetaRequest) -> Result<ExtendedResponse> {
+    async fn send(&self, op: MetaRequest) -> Result<MetaResponse> {
         match self.layer() {
             Some(layer) => self.home.bind(layer.send(op)).await,
             None => self.send_now(op).await,
         }
     }
 
-    fn send_now(&self, op: MetaRequest) -> BoxFuture<'_, Result<ExtendedResponse>> {
+    fn send_now(&self, op: MetaRequest) -> BoxFuture<'_, Result<MetaResponse>> {
         self.home.boxed(async move {
             let (command, open) = self.numbers.open(op).await;
             let open = Arc::new(open);
@@ -91,14 +92,14 @@ impl RequestSender {
     }
 
     async fn send_single(&self, op: MetaOp) -> Result<OpReply> {
-        self.send(op.into()).await?.into_base().into_single()
+        self.send(op.into()).await?.into_single()
     }
 
     fn send_batch(&self, mut ops: Vec<MetaOp>) -> BoxFuture<'_, Result<Vec<Result<OpReply>>>> {
         Box::pin(async move {
             let count = ops.len();
             remove_repeated_hashes(&mut ops);
-            let replies = self.send(MetaRequest::Batch(ops)).await?.into_base().into_batch(count)?;
+            let replies = self.send(MetaRequest::Batch(ops)).await?.into_batch(count)?;
             // Only the state machine responds to the single operations of a batch.
             Ok(replies.into_iter().map(|reply| reply.map_err(Error::into_refusal)).collect())
         })
@@ -181,8 +182,9 @@ impl MetaSession {
         self.home().bind(self.store().query(query)).await
     }
 
-    pub(super) async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        self.home().bind(self.store().query_extended(query)).await
+    /// Sends a query past the cache, because watching does not report when its answer changes.
+    pub(super) async fn query_feature(&self, query: FeatureQuery) -> Result<FeatureAnswer> {
+        self.home().bind(self.store().query_feature(query)).await
     }
 
     /// The underlying store.
@@ -216,14 +218,6 @@ impl MetaSession {
             commit_guard.answered(std::slice::from_ref(&answer));
             answer
         })
-    }
-
-    /// As [`MetaSession::apply`], for operations with an answer of their own. They are neither queued nor batched.
-    #[doc(hidden)]
-    pub async fn apply_extended(&self, op: ExtendedOp) -> Result<ExtendedResponse> {
-        let op = MetaOp::from(op);
-        self.sender.admit(std::slice::from_ref(&op)).await?;
-        waiting_for(WaitCause::Metadata, self.sender.send(op.into())).await
     }
 
     /// As [`MetaSession::apply`], for operations that answer with an inode.
@@ -589,6 +583,42 @@ impl MetaSession {
         expect_variant!(answer, QueryReply::Lock(conflict) => conflict)
     }
 
+    /// [`FeatureQuery::FailedSave`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn failed_save(&self, file: InodeId) -> Result<Option<FailedSave>> {
+        let answer = self.query_feature(FeatureQuery::FailedSave(file)).await?;
+        expect_variant!(answer, FeatureAnswer::FailedSave(save) => save)
+    }
+
+    /// [`FeatureQuery::Successor`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn successor(&self, file: InodeId) -> Result<Option<InodeId>> {
+        let answer = self.query_feature(FeatureQuery::Successor(file)).await?;
+        expect_variant!(answer, FeatureAnswer::Successor(file) => file)
+    }
+
+    /// [`FeatureQuery::ScopeDirectories`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
+        let answer = self.query_feature(FeatureQuery::ScopeDirectories).await?;
+        expect_variant!(answer, FeatureAnswer::ScopeDirectories(directories) => directories)
+    }
+
+    /// [`FeatureQuery::TokenDescriptions`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn token_descriptions(&self) -> Result<BTreeMap<TokenId, TokenDescription>> {
+        let answer = self.query_feature(FeatureQuery::TokenDescriptions).await?;
+        expect_variant!(answer, FeatureAnswer::TokenDescriptions(all) => all.into_iter().collect())
+    }
+
     /// [`MetaOp::Security`].
     ///
     /// # Errors
@@ -640,7 +670,7 @@ impl MetaSession {
     }
 
     /// Sends a request as it is.
-    pub async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse> {
+    pub async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
         self.sender.send(request).await
     }
 

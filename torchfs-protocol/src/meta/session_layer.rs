@@ -2,7 +2,7 @@
 
 use super::name::Name;
 use super::types::Attr;
-use super::{ExtendedResponse, MetaOp, MetaQuery, MetaRequest, QueryReply, WatchAnswer};
+use super::{MetaOp, MetaQuery, MetaRequest, MetaResponse, QueryReply, WatchAnswer};
 use crate::error::Result;
 use crate::ids::InodeId;
 use async_trait::async_trait;
@@ -26,7 +26,7 @@ pub trait SessionLayer: Debug + Send + Sync {
     async fn admit(&self, ops: &[MetaOp]) -> Result<()>;
 
     /// Sends a request after the accepted changes.
-    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse>;
+    async fn send(&self, request: MetaRequest) -> Result<MetaResponse>;
 
     /// Whether the client may hold a delegation, whose recall it must notice.
     fn has_delegation(&self) -> bool;

@@ -7,7 +7,7 @@ use super::maintenance::{
 use super::moves::StripeFate;
 use super::session::{expect_variant, unexpected};
 use super::tolerance::ToleranceReport;
-use super::{ExtendedAnswer, ExtendedOp, ExtendedQuery, MetaSession, STRIPE_CONDITIONS_MAX};
+use super::{FeatureAnswer, FeatureOp, FeatureQuery, MetaSession, STRIPE_CONDITIONS_MAX};
 use crate::error::{ErrorKind, Result};
 use crate::ids::{InodeId, NodeUuid, StripeId};
 use crate::integrity::ShardHash;
@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 #[doc(hidden)]
 impl MetaSession {
     pub async fn maintain(&self, op: MaintenanceOp) -> Result<()> {
-        self.apply_for_done(ExtendedOp::Maintenance(op).into()).await
+        self.apply_for_done(FeatureOp::Maintenance(op).into()).await
     }
 
     async fn inquire(&self, query: MaintenanceQuery) -> Result<MaintenanceAnswer> {
-        let answer = self.query_extended(ExtendedQuery::Maintenance(query)).await?;
-        expect_variant!(answer, ExtendedAnswer::Maintenance(answer) => answer)
+        let answer = self.query_feature(FeatureQuery::Maintenance(query)).await?;
+        expect_variant!(answer, FeatureAnswer::Maintenance(answer) => answer)
     }
 
     pub async fn overview(&self) -> Result<ClusterOverview> {

@@ -2,7 +2,7 @@
 
 use super::session::{expect_variant, unexpected};
 use super::{
-    ContentHash, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, FROZEN_HASHES_MAX, MetaSession, Name,
+    ContentHash, FROZEN_HASHES_MAX, FeatureAnswer, FeatureOp, FeatureQuery, MetaSession, Name, OpReply,
     SNAPSHOT_DETAILS_MAX, SnapshotAnswer, SnapshotIndex, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotTotals,
 };
 use crate::error::Result;
@@ -28,8 +28,8 @@ impl MetaSession {
     /// # Errors
     /// The error of the operation.
     pub async fn queue_snapshot(&self, op: SnapshotOp) -> Result<u64> {
-        let response = self.apply_extended(ExtendedOp::Snapshot(op)).await?;
-        expect_variant!(response, ExtendedResponse::SnapshotBegun(number) => number)
+        let response = self.apply(FeatureOp::Snapshot(op).into()).await?;
+        expect_variant!(response, OpReply::SnapshotBegun(number) => number)
     }
 
     /// Adds their [details](SnapshotQuery::Details) to snapshots.
@@ -64,13 +64,13 @@ impl MetaSession {
         expect_variant!(answer, SnapshotAnswer::Index(index) => *index)
     }
 
-    /// [`ExtendedQuery::SnapshotSource`].
+    /// [`FeatureQuery::SnapshotSource`].
     ///
     /// # Errors
     /// The error of the query.
     pub async fn snapshot_source(&self, directory: InodeId) -> Result<InodeId> {
-        let answer = self.query_extended(ExtendedQuery::SnapshotSource(directory)).await?;
-        expect_variant!(answer, ExtendedAnswer::SnapshotSource(source) => source)
+        let answer = self.query_feature(FeatureQuery::SnapshotSource(directory)).await?;
+        expect_variant!(answer, FeatureAnswer::SnapshotSource(source) => source)
     }
 
     /// All pages of [`SnapshotQuery::List`].
@@ -109,7 +109,7 @@ impl MetaSession {
     }
 
     async fn query_snapshots(&self, query: SnapshotQuery) -> Result<SnapshotAnswer> {
-        let answer = self.query_extended(ExtendedQuery::Snapshots(query)).await?;
-        expect_variant!(answer, ExtendedAnswer::Snapshots(answer) => answer)
+        let answer = self.query_feature(FeatureQuery::Snapshots(query)).await?;
+        expect_variant!(answer, FeatureAnswer::Snapshots(answer) => answer)
     }
 }

@@ -1,10 +1,11 @@
 //! The methods of [`MetaSession`] about storage nodes, stripes and the state of the cluster.
 
 use super::health::{Health, NodeShard, STRIPE_CONDITIONS_MAX, StripeCondition, StripeUsage};
+use super::machines::MachineHealth;
 use super::repair::{RepairStatus, ShardMove};
 use super::session::{MetaSession, expect_variant, unexpected};
 use super::types::{Allocate, Allocation, ClusterMap, FsStat, Status};
-use super::{MetaOp, MetaQuery, QueryReply};
+use super::{FeatureAnswer, FeatureQuery, MetaOp, MetaQuery, QueryReply};
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::integrity::ShardHash;
@@ -167,5 +168,32 @@ impl MetaSession {
     /// The error of the query.
     pub async fn repair_status(&self) -> Result<RepairStatus> {
         expect_variant!(self.query_store(MetaQuery::Repair).await?, QueryReply::Repair(status) => status)
+    }
+
+    /// [`FeatureQuery::FormatLevel`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn format_level(&self) -> Result<u32> {
+        let answer = self.query_feature(FeatureQuery::FormatLevel).await?;
+        expect_variant!(answer, FeatureAnswer::FormatLevel(level) => level)
+    }
+
+    /// [`FeatureQuery::Machines`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn machine_health(&self) -> Result<MachineHealth> {
+        let answer = self.query_feature(FeatureQuery::Machines).await?;
+        expect_variant!(answer, FeatureAnswer::Machines(health) => health)
+    }
+
+    /// [`FeatureQuery::UnhashedStripes`].
+    ///
+    /// # Errors
+    /// The error of the query.
+    pub async fn unhashed_stripes(&self) -> Result<Option<u64>> {
+        let answer = self.query_feature(FeatureQuery::UnhashedStripes).await?;
+        expect_variant!(answer, FeatureAnswer::UnhashedStripes(stripes) => stripes)
     }
 }

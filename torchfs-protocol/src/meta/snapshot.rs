@@ -3,7 +3,6 @@
 //! The encodings depend on the order of the variants, so append new ones.
 
 use super::feed::ChangedObject;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_6};
 use super::name::{Name, XattrName};
 use super::types::{Attr, Content, ContentChange, Timestamp};
 use crate::error::{Error, ErrorKind, Result};
@@ -12,10 +11,6 @@ use crate::layout::Extent;
 use crate::security::TokenId;
 use serde::{Deserialize, Serialize};
 use std::mem::take;
-
-/// From this format level on, directories can have snapshots.
-#[doc(hidden)]
-pub const FORMAT_LEVEL_SNAPSHOTS: u32 = 9;
 
 /// The version of all inodes in snapshots. No other file reaches it.
 #[doc(hidden)]
@@ -289,29 +284,11 @@ impl SnapshotOp {
         !self.is_public() || matches!(self, SnapshotOp::SetProtection { is_protected: false, .. })
     }
 
-    pub(super) fn format_level(&self) -> u32 {
-        match self {
-            SnapshotOp::Begin { .. }
-            | SnapshotOp::Remove { .. }
-            | SnapshotOp::SetHashes(_)
-            | SnapshotOp::SetDigest { .. }
-            | SnapshotOp::Build { .. }
-            | SnapshotOp::Clean => FORMAT_LEVEL_SNAPSHOTS,
-            SnapshotOp::BeginWith { .. }
-            | SnapshotOp::Cancel(_)
-            | SnapshotOp::SetProtection { .. }
-            | SnapshotOp::AddIndex { .. }
-            | SnapshotOp::RemoveIndex { .. }
-            | SnapshotOp::Clear(_) => FORMAT_LEVEL_0_4,
-            SnapshotOp::RenewIndex { .. } => FORMAT_LEVEL_0_6,
-        }
-    }
-
     /// Makes the token of the connection the maker of a new snapshot, whatever the client has sent.
-    pub(super) fn set_maker(&mut self, token: Option<TokenId>, format_level: u32) {
+    pub(super) fn set_maker(&mut self, token: Option<TokenId>) {
         match self {
             SnapshotOp::BeginWith { details, .. } => details.token = token,
-            SnapshotOp::Begin { parent, source, label, parent_path } if format_level >= FORMAT_LEVEL_0_4 => {
+            SnapshotOp::Begin { parent, source, label, parent_path } => {
                 let (source, label, parent_path) = (source.take(), take(label), take(parent_path));
                 let details = SnapshotDetails { token, ..SnapshotDetails::default() };
                 *self = SnapshotOp::BeginWith { parent: *parent, source, label, parent_path, details };

@@ -5,8 +5,8 @@
 
 use super::maintenance::MaintenanceQuery;
 use super::{
-    Allocate, Allocation, Attr, ChangedObject, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FileKind,
-    Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, Name, OpenFilesReport,
+    Allocate, Allocation, Attr, ChangedObject, Command, FeatureAnswer, FeatureQuery, FileKind, Heartbeat,
+    HeartbeatReply, MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, Name, OpenFilesReport,
     QueryReply, Resolved, SnapshotQuery, Watch, WatchAnswer, query_as,
 };
 use crate::error::{Error, ErrorKind, Result};
@@ -22,7 +22,7 @@ pub struct Subdirectory {
     inner: Arc<dyn MetaStore>,
     /// The directory's number in `inner`.
     ino: InodeId,
-    /// The client to name in queries: see [`ExtendedQuery::Names`].
+    /// The client to name in queries: see [`FeatureQuery::Names`].
     holder: Option<ClientId>,
 }
 
@@ -85,6 +85,117 @@ impl Subdirectory {
             }
             MetaQuery::Parent(ino) => self.parent(ino).await,
             query => self.ask(query).await,
+        }
+    }
+
+    async fn answer_feature(&self, query: FeatureQuery) -> Result<FeatureAnswer> {
+        match query {
+            FeatureQuery::Names { holder, query } => {
+                let of_holder = Subdirectory { inner: self.inner.clone(), ino: self.ino, holder: Some(holder) };
+                of_holder.answer(query).await.map(FeatureAnswer::Names)
+            }
+            FeatureQuery::WriteBack(mut ino) => {
+                self.to_inner(&mut ino);
+                self.inner.query_feature(FeatureQuery::WriteBack(ino)).await
+            }
+            FeatureQuery::QuotaRoom(mut ino) => {
+                self.to_inner(&mut ino);
+                self.inner.query_feature(FeatureQuery::QuotaRoom(ino)).await
+            }
+            FeatureQuery::WriteRoom { mut ino, profile, bytes } => {
+                self.to_inner(&mut ino);
+                self.inner.query_feature(FeatureQuery::WriteRoom { ino, profile, bytes }).await
+            }
+            FeatureQuery::SnapshotSource(mut ino) => {
+                self.to_inner(&mut ino);
+                let mut answer = self.inner.query_feature(FeatureQuery::SnapshotSource(ino)).await?;
+                if let FeatureAnswer::SnapshotSource(source) = &mut answer {
+                    self.to_outer(source);
+                }
+                Ok(answer)
+            }
+            FeatureQuery::FormatLevel
+            | FeatureQuery::FailedSave(_)
+            | FeatureQuery::Successor(_)
+            | FeatureQuery::FileHashes(_) => self.inner.query_feature(query).await,
+            FeatureQuery::Maintenance(mut query) => {
+                if let MaintenanceQuery::ContentProfile(ino)
+                | MaintenanceQuery::LostEntries(ino)
+                | MaintenanceQuery::StagedBelow(ino) = &mut query
+                {
+                    self.to_inner(ino);
+                }
+                // Borders are only compared with each other, so the answer keeps its numbers.
+                if let MaintenanceQuery::ScopeBorders(inodes) | MaintenanceQuery::UnnamedFiles { owners: inodes, .. } =
+                    &mut query
+                {
+                    inodes.iter_mut().for_each(|ino| self.to_inner(ino));
+                }
+                if let MaintenanceQuery::WidensAccess(moves) = &mut query {
+                    moves.iter_mut().flat_map(|(source, target)| [source, target]).for_each(|ino| self.to_inner(ino));
+                }
+                self.inner.query_feature(FeatureQuery::Maintenance(query)).await
+            }
+            FeatureQuery::FileDirectory(file) => {
+                let mut answer = self.inner.query_feature(FeatureQuery::FileDirectory(file)).await?;
+                if let FeatureAnswer::FileDirectory(Some(directory)) = &mut answer {
+                    self.to_outer(directory);
+                }
+                Ok(answer)
+            }
+            FeatureQuery::Xattrs { mut inodes, prefix } => {
+                inodes.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_feature(FeatureQuery::Xattrs { inodes, prefix }).await
+            }
+            FeatureQuery::TreeTotals(mut directories) => {
+                directories.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_feature(FeatureQuery::TreeTotals(directories)).await
+            }
+            FeatureQuery::SnapshotUsage(mut directories) => {
+                directories.iter_mut().for_each(|ino| self.to_inner(ino));
+                self.inner.query_feature(FeatureQuery::SnapshotUsage(directories)).await
+            }
+            FeatureQuery::ScopeDirectories => {
+                let mut answer = self.inner.query_feature(query).await?;
+                if let FeatureAnswer::ScopeDirectories(directories) = &mut answer {
+                    directories.iter_mut().for_each(|ino| self.to_outer(ino));
+                }
+                Ok(answer)
+            }
+            FeatureQuery::Changes { .. } => {
+                let mut answer = self.inner.query_feature(query).await?;
+                if let FeatureAnswer::Changes { answer, .. } = &mut answer {
+                    self.changes_to_outer(answer);
+                }
+                Ok(answer)
+            }
+            FeatureQuery::Quotas { .. } => {
+                Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
+            }
+            FeatureQuery::Snapshots(mut query) => {
+                match &mut query {
+                    SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) | SnapshotQuery::Index(ino) => {
+                        self.to_inner(ino)
+                    }
+                    SnapshotQuery::List { .. } => {
+                        let message = "only a client of the whole file system can list its snapshots";
+                        return Err(Error::new(ErrorKind::Unsupported, message));
+                    }
+                    SnapshotQuery::Progress(_) | SnapshotQuery::Totals | SnapshotQuery::Hashes(_) => {}
+                    SnapshotQuery::Details(_) => {}
+                }
+                self.inner.query_feature(FeatureQuery::Snapshots(query)).await
+            }
+            // It describes the whole cluster.
+            FeatureQuery::Machines | FeatureQuery::UnhashedStripes | FeatureQuery::TokenDescriptions => {
+                self.inner.query_feature(query).await
+            }
+            // Neither these queries nor their answers have the number of a file or directory.
+            FeatureQuery::Origin(_)
+            | FeatureQuery::OriginObjects(_)
+            | FeatureQuery::OriginTotals
+            | FeatureQuery::Holders
+            | FeatureQuery::IsDelegated(_) => self.inner.query_feature(query).await,
         }
     }
 
@@ -187,139 +298,21 @@ fn resolved(answer: QueryReply) -> Result<Resolved> {
 #[async_trait]
 #[warn(clippy::missing_trait_methods)]
 impl MetaStore for Subdirectory {
-    async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, mut command: Command) -> Result<ExtendedResponse> {
+    async fn apply(&self, mut command: Command) -> Result<MetaResponse> {
         command.op.ops_mut().iter_mut().flat_map(|op| op.inodes_mut()).for_each(|ino| self.to_inner(ino));
-        let mut response = self.inner.apply_extended(command).await?;
+        let mut response = self.inner.apply(command).await?;
         let inodes = match &mut response {
-            ExtendedResponse::Base(MetaResponse::Single(reply)) => reply.inodes_mut(),
-            ExtendedResponse::Base(MetaResponse::Batch(replies)) => {
-                replies.iter_mut().flatten().flat_map(|reply| reply.inodes_mut()).collect()
-            }
-            ExtendedResponse::ReservedInodes(_) | ExtendedResponse::SnapshotBegun(_) => Vec::new(),
+            MetaResponse::Single(reply) => reply.inodes_mut(),
+            MetaResponse::Batch(replies) => replies.iter_mut().flatten().flat_map(|reply| reply.inodes_mut()).collect(),
         };
         inodes.into_iter().for_each(|ino| self.to_outer(ino));
         Ok(response)
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        match ExtendedQuery::of_base(&query) {
-            Some(query) => self.query_extended(query).await?.into_base(),
-            None => self.answer(query).await,
-        }
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
         match query {
-            ExtendedQuery::Names { holder, query } => {
-                let of_holder = Subdirectory { inner: self.inner.clone(), ino: self.ino, holder: Some(holder) };
-                of_holder.answer(query).await.map(ExtendedAnswer::Names)
-            }
-            ExtendedQuery::WriteBack(mut ino) => {
-                self.to_inner(&mut ino);
-                self.inner.query_extended(ExtendedQuery::WriteBack(ino)).await
-            }
-            ExtendedQuery::QuotaRoom(mut ino) => {
-                self.to_inner(&mut ino);
-                self.inner.query_extended(ExtendedQuery::QuotaRoom(ino)).await
-            }
-            ExtendedQuery::WriteRoom { mut ino, profile, bytes } => {
-                self.to_inner(&mut ino);
-                self.inner.query_extended(ExtendedQuery::WriteRoom { ino, profile, bytes }).await
-            }
-            ExtendedQuery::SnapshotSource(mut ino) => {
-                self.to_inner(&mut ino);
-                let mut answer = self.inner.query_extended(ExtendedQuery::SnapshotSource(ino)).await?;
-                if let ExtendedAnswer::SnapshotSource(source) = &mut answer {
-                    self.to_outer(source);
-                }
-                Ok(answer)
-            }
-            ExtendedQuery::FormatLevel
-            | ExtendedQuery::FailedSave(_)
-            | ExtendedQuery::Successor(_)
-            | ExtendedQuery::FileHashes(_) => self.inner.query_extended(query).await,
-            ExtendedQuery::Maintenance(mut query) => {
-                if let MaintenanceQuery::ContentProfile(ino)
-                | MaintenanceQuery::LostEntries(ino)
-                | MaintenanceQuery::StagedBelow(ino) = &mut query
-                {
-                    self.to_inner(ino);
-                }
-                // Borders are only compared with each other, so the answer keeps its numbers.
-                if let MaintenanceQuery::ScopeBorders(inodes) | MaintenanceQuery::UnnamedFiles { owners: inodes, .. } =
-                    &mut query
-                {
-                    inodes.iter_mut().for_each(|ino| self.to_inner(ino));
-                }
-                if let MaintenanceQuery::WidensAccess(moves) = &mut query {
-                    moves.iter_mut().flat_map(|(source, target)| [source, target]).for_each(|ino| self.to_inner(ino));
-                }
-                self.inner.query_extended(ExtendedQuery::Maintenance(query)).await
-            }
-            ExtendedQuery::FileDirectory(file) => {
-                let mut answer = self.inner.query_extended(ExtendedQuery::FileDirectory(file)).await?;
-                if let ExtendedAnswer::FileDirectory(Some(directory)) = &mut answer {
-                    self.to_outer(directory);
-                }
-                Ok(answer)
-            }
-            ExtendedQuery::Xattrs { mut inodes, prefix } => {
-                inodes.iter_mut().for_each(|ino| self.to_inner(ino));
-                self.inner.query_extended(ExtendedQuery::Xattrs { inodes, prefix }).await
-            }
-            ExtendedQuery::TreeTotals(mut directories) => {
-                directories.iter_mut().for_each(|ino| self.to_inner(ino));
-                self.inner.query_extended(ExtendedQuery::TreeTotals(directories)).await
-            }
-            ExtendedQuery::SnapshotUsage(mut directories) => {
-                directories.iter_mut().for_each(|ino| self.to_inner(ino));
-                self.inner.query_extended(ExtendedQuery::SnapshotUsage(directories)).await
-            }
-            ExtendedQuery::ScopeDirectories => {
-                let mut answer = self.inner.query_extended(query).await?;
-                if let ExtendedAnswer::ScopeDirectories(directories) = &mut answer {
-                    directories.iter_mut().for_each(|ino| self.to_outer(ino));
-                }
-                Ok(answer)
-            }
-            ExtendedQuery::Changes { .. } => {
-                let mut answer = self.inner.query_extended(query).await?;
-                if let ExtendedAnswer::Changes { answer, .. } = &mut answer {
-                    self.changes_to_outer(answer);
-                }
-                Ok(answer)
-            }
-            ExtendedQuery::Quotas { .. } => {
-                Err(Error::new(ErrorKind::Unsupported, "only a client of the whole file system can list its quotas"))
-            }
-            ExtendedQuery::Snapshots(mut query) => {
-                match &mut query {
-                    SnapshotQuery::OfRoot(ino) | SnapshotQuery::OfDirectory(ino) | SnapshotQuery::Index(ino) => {
-                        self.to_inner(ino)
-                    }
-                    SnapshotQuery::List { .. } => {
-                        let message = "only a client of the whole file system can list its snapshots";
-                        return Err(Error::new(ErrorKind::Unsupported, message));
-                    }
-                    SnapshotQuery::Progress(_) | SnapshotQuery::Totals | SnapshotQuery::Hashes(_) => {}
-                    SnapshotQuery::Details(_) => {}
-                }
-                self.inner.query_extended(ExtendedQuery::Snapshots(query)).await
-            }
-            // It describes the whole cluster.
-            ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
-                self.inner.query_extended(query).await
-            }
-            // Neither these queries nor their answers have the number of a file or directory.
-            ExtendedQuery::Origin(_)
-            | ExtendedQuery::OriginObjects(_)
-            | ExtendedQuery::OriginTotals
-            | ExtendedQuery::Holders
-            | ExtendedQuery::IsDelegated(_) => self.inner.query_extended(query).await,
+            MetaQuery::Feature(query) => self.answer_feature(*query).await.map(QueryReply::from),
+            query => self.answer(query).await,
         }
     }
 

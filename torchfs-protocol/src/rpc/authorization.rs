@@ -10,7 +10,7 @@ use super::{MetaRpcRequest, RaftRpcRequest, StoreRpcRequest};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, NodeUuid};
 use crate::meta::maintenance::{MaintenanceOp, MaintenanceQuery};
-use crate::meta::{ExtendedOp, ExtendedQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
+use crate::meta::{FeatureOp, FeatureQuery, MembersRequest, MetaOp, MetaQuery, MetaRequest};
 use crate::security::{CertificateId, Permission, Subject, TokenId};
 use crate::shard::ScrubRequest;
 use std::fmt;
@@ -116,7 +116,7 @@ pub(super) fn of_meta_message(message: &MetaMessage, node: impl Fn(NodeId) -> Op
     match message {
         MetaMessage::Base(request) => of_meta_request(request, node),
         MetaMessage::New(ExtendedRpcRequest::Apply { op, .. }) => of_ops(&op.0, node),
-        MetaMessage::New(ExtendedRpcRequest::Query(query)) => vec![of_extended_query(query)],
+        MetaMessage::New(ExtendedRpcRequest::Query(query)) => vec![of_feature_query(query)],
         MetaMessage::New(ExtendedRpcRequest::Introduce { .. } | ExtendedRpcRequest::Peers) => {
             vec![Permission::ReadCluster]
         }
@@ -151,9 +151,9 @@ fn of_ops(request: &MetaRequest, node: impl Fn(NodeId) -> Option<NodeUuid>) -> V
 
 /// [`MetaOp::rules`] has the permissions of operations.
 fn of_op(op: &MetaOp, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Permission {
-    let sender = match (op, op.extended()) {
+    let sender = match (op, op.feature()) {
         (MetaOp::MoveShard { to: number, .. } | MetaOp::ReportHashes { node: number, .. }, _)
-        | (_, Some(ExtendedOp::Maintenance(MaintenanceOp::ClaimParity { node: number, .. }))) => node(*number),
+        | (_, Some(FeatureOp::Maintenance(MaintenanceOp::ClaimParity { node: number, .. }))) => node(*number),
         _ => None,
     };
     // A follower may not know a new node yet. It then checks the general permission, and names the leader.
@@ -188,6 +188,7 @@ fn of_query(query: &MetaQuery, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Per
         | MetaQuery::RetainedTotals
         | MetaQuery::Abandoned(_)
         | MetaQuery::StripeConditions(_) => Permission::ReadCluster,
+        MetaQuery::Feature(query) => of_feature_query(query),
         MetaQuery::NodeShards { node: number, .. } | MetaQuery::ShardMoves(number) => {
             // A follower may not know a new node yet. It then checks the general permission, and names the leader.
             node(*number).map_or(Permission::ReadCluster, Permission::ActAsNode)
@@ -195,27 +196,22 @@ fn of_query(query: &MetaQuery, node: impl Fn(NodeId) -> Option<NodeUuid>) -> Per
     }
 }
 
-fn of_extended_query(query: &ExtendedQuery) -> Permission {
+fn of_feature_query(query: &FeatureQuery) -> Permission {
     match query {
-        // Their old encodings need the same.
-        ExtendedQuery::Origin(_)
-        | ExtendedQuery::OriginObjects(_)
-        | ExtendedQuery::OriginTotals
-        | ExtendedQuery::WriteBack(_)
-        | ExtendedQuery::Holders
-        | ExtendedQuery::IsDelegated(_)
-        | ExtendedQuery::Names { .. } => Permission::ReadFiles,
-        ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
-            Permission::ReadFiles
-        }
-        ExtendedQuery::Snapshots(_) | ExtendedQuery::SnapshotSource(_) => Permission::ReadFiles,
-        ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Permission::ReadFiles,
-        ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Permission::ReadFiles,
-        ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
-            Permission::ReadFiles
-        }
-        ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => Permission::ReadFiles,
-        ExtendedQuery::Maintenance(query) => match query {
+        FeatureQuery::Origin(_)
+        | FeatureQuery::OriginObjects(_)
+        | FeatureQuery::OriginTotals
+        | FeatureQuery::WriteBack(_)
+        | FeatureQuery::Holders
+        | FeatureQuery::IsDelegated(_)
+        | FeatureQuery::Names { .. } => Permission::ReadFiles,
+        FeatureQuery::TreeTotals(_) | FeatureQuery::QuotaRoom(_) | FeatureQuery::Quotas { .. } => Permission::ReadFiles,
+        FeatureQuery::Snapshots(_) | FeatureQuery::SnapshotSource(_) => Permission::ReadFiles,
+        FeatureQuery::SnapshotUsage(_) | FeatureQuery::ScopeDirectories => Permission::ReadFiles,
+        FeatureQuery::Changes { .. } | FeatureQuery::FileDirectory(_) => Permission::ReadFiles,
+        FeatureQuery::FormatLevel | FeatureQuery::FailedSave(_) | FeatureQuery::Successor(_) => Permission::ReadFiles,
+        FeatureQuery::Xattrs { .. } | FeatureQuery::FileHashes(_) => Permission::ReadFiles,
+        FeatureQuery::Maintenance(query) => match query {
             MaintenanceQuery::NodeOrders(uuid) | MaintenanceQuery::Revocations { node: uuid, .. } => {
                 Permission::ActAsNode(*uuid)
             }
@@ -241,8 +237,8 @@ fn of_extended_query(query: &ExtendedQuery) -> Permission {
             | MaintenanceQuery::Report(_)
             | MaintenanceQuery::Peers => Permission::ReadCluster,
         },
-        ExtendedQuery::WriteRoom { .. } => Permission::ChangeFiles,
-        ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes | ExtendedQuery::TokenDescriptions => {
+        FeatureQuery::WriteRoom { .. } => Permission::ChangeFiles,
+        FeatureQuery::Machines | FeatureQuery::UnhashedStripes | FeatureQuery::TokenDescriptions => {
             Permission::ReadCluster
         }
     }

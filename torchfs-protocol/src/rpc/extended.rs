@@ -1,4 +1,4 @@
-//! The messages of the extended service of metadata nodes. Its types are no API, so they can grow.
+//! The messages of the extended service of metadata nodes: commands, the queries of features, peers and cache groups.
 //!
 //! The service shares the connection of [`MetaRpc`](super::MetaRpc): its messages are one further method there.
 
@@ -7,7 +7,7 @@ use super::peers::{Introducing, Introduction, PeerInfo, PeerReport};
 use super::{LeaderHint, MetaFault, MetaRpcRequest, MetaRpcResponse};
 use crate::error::Error;
 use crate::ids::RequestId;
-use crate::meta::{Appended, Command, DetailedError, ExtendedAnswer, ExtendedQuery, ExtendedRequest, ExtendedResponse};
+use crate::meta::{Appended, Command, DetailedError, FeatureAnswer, FeatureQuery, MetaResponse, TaggedRequest};
 use crate::security::{SecretJoinReply, SecretJoinRequest};
 use serde::{Deserialize, Serialize};
 use tarpc::RequestName;
@@ -22,9 +22,9 @@ pub(super) type MetaReply = Appended<MetaRpcResponse, ExtendedRpcResponse>;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ExtendedRpcRequest {
     /// The fields of a [`Command`].
-    Apply { request: RequestId, answered_below: u64, op: ExtendedRequest },
+    Apply { request: RequestId, answered_below: u64, op: TaggedRequest },
     /// Answers have the hashes of shards.
-    Query(ExtendedQuery),
+    Query(FeatureQuery),
     /// Describes the process and its user. The node lists it until the connection ends.
     Introduce { info: PeerInfo, user: String },
     /// The peers of this node, with their tokens and users.
@@ -37,8 +37,8 @@ pub(super) enum ExtendedRpcRequest {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ExtendedRpcResponse {
-    Apply(Result<ExtendedResponse, ExtendedFault>),
-    Query(Result<ExtendedAnswer, ExtendedFault>),
+    Apply(Result<MetaResponse, ExtendedFault>),
+    Query(Result<FeatureAnswer, ExtendedFault>),
     Introduce(Result<(), Error>),
     Peers(PeerReport),
     Groups(Result<GroupsReply, ExtendedFault>),
@@ -54,7 +54,7 @@ pub(super) enum ExtendedFault {
 
 impl From<Command> for ExtendedRpcRequest {
     fn from(Command { request, answered_below, op }: Command) -> Self {
-        ExtendedRpcRequest::Apply { request, answered_below, op: ExtendedRequest(op) }
+        ExtendedRpcRequest::Apply { request, answered_below, op: TaggedRequest(op) }
     }
 }
 

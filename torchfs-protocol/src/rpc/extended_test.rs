@@ -5,9 +5,10 @@ use super::extended::{ExtendedFault, ExtendedRpcRequest, ExtendedRpcResponse, Me
 use super::store_test::Running;
 use super::*;
 use crate::ids::{ClientId, InodeId, RequestId};
+use crate::meta::maintenance::ChangeAuthor;
 use crate::meta::{
-    AddedOp, Command, DelegationId, ExtendedAnswer, ExtendedQuery, ExtendedResponse, FORMAT_LEVEL, MetaOp, MetaRequest,
-    MetaResponse, MetaStore, Name, OpReply, OriginObjectId,
+    Command, DeferredOp, DelegationId, FORMAT_LEVEL, FeatureAnswer, FeatureQuery, MetaOp, MetaRequest, MetaResponse,
+    MetaStore, Name, OpReply, OriginObjectId,
 };
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -40,25 +41,19 @@ fn unused<T>() -> Result<T, MetaFault> {
 
 #[async_trait]
 impl MetaService for TypedNode {
-    async fn apply(&self, _: Command) -> Result<MetaResponse, MetaFault> {
-        unused()
-    }
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault> {
         self.lead()?;
         if command == reserve() {
-            return Ok(ExtendedResponse::ReservedInodes(RESERVED));
+            return Ok(MetaResponse::Single(OpReply::ReservedInodes(RESERVED)));
         }
         assert_eq!(command, batch());
-        Ok(ExtendedResponse::Base(MetaResponse::Batch(vec![Err(Error::busy("later")), Ok(OpReply::Done)])))
+        Ok(MetaResponse::Batch(vec![Err(Error::busy("later")), Ok(OpReply::Done)]))
     }
-    async fn query(&self, _: MetaQuery) -> Result<QueryReply, MetaFault> {
-        unused()
-    }
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+    async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {
         self.lead()?;
-        match query {
-            ExtendedQuery::IsDelegated(id) => Ok(ExtendedAnswer::IsDelegated(id == DELEGATION)),
-            query if query == lookup() => Ok(found()),
+        match query.feature() {
+            Some(FeatureQuery::IsDelegated(id)) => Ok(FeatureAnswer::IsDelegated(*id == DELEGATION).into()),
+            Some(query) if *query == lookup() => Ok(found().into()),
             _ => unused(),
         }
     }
@@ -84,20 +79,20 @@ fn command(op: MetaRequest) -> Command {
 }
 
 fn reserve() -> Command {
-    command(MetaRequest::Single(AddedOp::ReserveInodes(DELEGATION).into()))
+    command(MetaRequest::Single(DeferredOp::ReserveInodes(DELEGATION).into()))
 }
 
 fn batch() -> Command {
-    command(MetaRequest::Batch(vec![AddedOp::ReturnDelegation(DELEGATION).into(), MetaOp::SetRebalancing(true)]))
+    command(MetaRequest::Batch(vec![DeferredOp::ReturnDelegation(DELEGATION).into(), MetaOp::SetRebalancing(true)]))
 }
 
-fn lookup() -> ExtendedQuery {
+fn lookup() -> FeatureQuery {
     let query = MetaQuery::Lookup { parent: InodeId::ROOT, name: Name::new("a").expect("a name") };
-    ExtendedQuery::Names { holder: HOLDER, query }
+    FeatureQuery::Names { holder: HOLDER, query }
 }
 
-fn found() -> ExtendedAnswer {
-    ExtendedAnswer::Names(QueryReply::Bytes(b"found".to_vec()))
+fn found() -> FeatureAnswer {
+    FeatureAnswer::Names(QueryReply::Bytes(b"found".to_vec()))
 }
 
 fn introduce() -> ExtendedRpcRequest {
@@ -116,10 +111,10 @@ async fn connect(addr: &str) -> MetaClient {
 }
 
 async fn assert_typed_answers(store: &dyn MetaStore) {
-    assert_eq!(store.apply_extended(reserve()).await, Ok(ExtendedResponse::ReservedInodes(RESERVED)));
-    assert_eq!(store.query_extended(lookup()).await, Ok(found()));
-    let is_delegated = store.query_extended(ExtendedQuery::IsDelegated(DELEGATION)).await;
-    assert_eq!(is_delegated, Ok(ExtendedAnswer::IsDelegated(true)));
+    assert_eq!(store.apply(reserve()).await, Ok(MetaResponse::Single(OpReply::ReservedInodes(RESERVED))));
+    assert_eq!(store.query_feature(lookup()).await, Ok(found()));
+    let is_delegated = store.query_feature(FeatureQuery::IsDelegated(DELEGATION)).await;
+    assert_eq!(is_delegated, Ok(FeatureAnswer::IsDelegated(true)));
     let replies = store.apply(batch()).await.expect("applies").into_batch(2).expect("a batch");
     let [Err(error), Ok(OpReply::Done)] = &replies[..] else { panic!("{replies:?}") };
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Unavailable, "later"));
@@ -181,10 +176,17 @@ fn the_layout_is_fixed() {
     assert_eq!(encode(&MetaMessage::New(ExtendedRpcRequest::Query(lookup()))), [64, 1, 6, 5, 0, 1, 1, b'a']);
     assert_eq!(encode(&MetaMessage::New(introduce())), [64, 2, 1, b'h', 1, b'v', 1, 1, b'p', 3, 4, 1, b'u']);
     assert_eq!(encode(&MetaMessage::New(ExtendedRpcRequest::Peers)), [64, 3]);
-    let reserved = ExtendedRpcResponse::Apply(Ok(ExtendedResponse::ReservedInodes(RESERVED)));
+    let reserved = ExtendedRpcResponse::Apply(Ok(MetaResponse::Single(OpReply::ReservedInodes(RESERVED))));
     assert_eq!(encode(&MetaReply::New(reserved)), [64, 0, 0, 1, 0x80, 0x20]);
     let busy = ExtendedRpcResponse::Query(Err(MetaFault::Failed(Error::busy("x")).into()));
     assert_eq!(encode(&MetaReply::New(busy)), [64, 1, 1, 1, 19, 1, b'x', 1, 0]);
+}
+
+#[test]
+fn queries_and_answers_cannot_nest() {
+    let nested = FeatureQuery::Names { holder: HOLDER, query: lookup().into() };
+    assert!(postcard::from_bytes::<FeatureQuery>(&encode(&nested)).is_err());
+    assert!(postcard::from_bytes::<FeatureAnswer>(&encode(&FeatureAnswer::Names(found().into()))).is_err());
 }
 
 #[test]
@@ -196,7 +198,7 @@ fn the_detail_of_a_later_release_is_skipped() {
 
 #[test]
 fn no_bytes_of_the_extended_service_crash_a_process() {
-    let objects = ExtendedQuery::OriginObjects(vec![OriginObjectId(7)]);
+    let objects = FeatureQuery::OriginObjects(vec![OriginObjectId(7)]);
     let commands = [reserve(), batch()].map(ExtendedRpcRequest::from);
     let requests = commands.into_iter().chain([lookup(), objects].map(ExtendedRpcRequest::Query));
     Corpus::of("extended_request", requests.map(|request| encode(&MetaMessage::New(request)))).fuzz(|bytes| {
@@ -207,8 +209,8 @@ fn no_bytes_of_the_extended_service_crash_a_process() {
     });
     let outcomes = MetaResponse::Batch(vec![Err(Error::busy("later")), Ok(OpReply::Done)]);
     let replies = [
-        ExtendedRpcResponse::Apply(Ok(ExtendedResponse::Base(outcomes))),
-        ExtendedRpcResponse::Apply(Ok(ExtendedResponse::ReservedInodes(RESERVED))),
+        ExtendedRpcResponse::Apply(Ok(outcomes)),
+        ExtendedRpcResponse::Apply(Ok(MetaResponse::Single(OpReply::ReservedInodes(RESERVED)))),
         ExtendedRpcResponse::Query(Ok(found())),
         ExtendedRpcResponse::Query(Err(MetaFault::Failed(Error::busy("later")).into())),
     ];

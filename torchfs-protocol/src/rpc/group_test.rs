@@ -11,6 +11,7 @@ use crate::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupR
 use crate::ids::{ClusterId, MetaId, NodeUuid, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
+use crate::meta::maintenance::ChangeAuthor;
 use crate::meta::{
     Allocate, Allocation, Command, FORMAT_LEVEL, FsStat, Heartbeat, HeartbeatReply, MetaQuery, MetaResponse,
     OpenFilesReport, QueryReply, Watch, WatchAnswer,
@@ -47,7 +48,7 @@ fn unused<T>() -> Result<T, MetaFault> {
 
 #[async_trait]
 impl MetaService for GroupLeader {
-    async fn apply(&self, _: Command) -> Result<MetaResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, _: Command) -> Result<MetaResponse, MetaFault> {
         unused()
     }
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault> {

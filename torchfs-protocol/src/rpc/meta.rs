@@ -25,8 +25,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClusterId;
 use crate::meta::maintenance::{LEADER_IS_SLOW, NO_WRITABLE_NODE};
 use crate::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
-    MembersReply, MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
+    Allocate, Allocation, Command, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply, MembersReply,
+    MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
     quota_exceeded,
 };
 use crate::patience::Patience;
@@ -215,6 +215,21 @@ impl MetaClient {
         self.ask(RetriableRequest { make, take, patience, history: &SendHistory::default() }).await
     }
 
+    /// Sends the query of a feature, which has a message of its own.
+    async fn ask_feature(&self, query: FeatureQuery) -> Result<FeatureAnswer> {
+        if let Some(level) = query.format_level() {
+            self.require_format_level(level).await?;
+        }
+        let make = || MetaMessage::New(ExtendedRpcRequest::Query(query.clone()));
+        let take: fn(_) -> _ = |reply| match reply {
+            MetaReply::New(ExtendedRpcResponse::Query(result)) => Some(result.map_err(ExtendedFault::into_fault)),
+            _ => None,
+        };
+        let history = &SendHistory::default();
+        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, history });
+        self.patience.repeat(WaitCause::Metadata, attempt).await
+    }
+
     async fn ask<T: Send>(&self, ask: RetriableRequest<'_, T>) -> Result<T> {
         let start = Instant::now();
         // Every node gets a turn, also when other nodes keep naming a leader that does not answer.
@@ -401,7 +416,7 @@ fn is_final(kind: ErrorKind) -> bool {
     matches!(kind, TooLarge | InvalidInput | PermissionDenied | Unsupported)
 }
 
-fn apply_reply_in(reply: MetaReply) -> Option<Result<ExtendedResponse, MetaFault>> {
+fn apply_reply_in(reply: MetaReply) -> Option<Result<MetaResponse, MetaFault>> {
     match reply {
         MetaReply::New(ExtendedRpcResponse::Apply(result)) => Some(result.map_err(ExtendedFault::into_fault)),
         _ => None,
@@ -428,12 +443,8 @@ macro_rules! taking {
 #[warn(clippy::missing_trait_methods)]
 impl MetaStore for MetaClient {
     async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.apply_extended(command).await.map(ExtendedResponse::into_base)
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
-        if command.op.ops().iter().any(|op| op.extended().is_some()) {
-            self.require_format_level(command.op.format_level()).await?;
+        if let Some(level) = command.op.format_level() {
+            self.require_format_level(level).await?;
         }
         let make = || MetaMessage::New(command.clone().into());
         let began = Instant::now();
@@ -458,22 +469,11 @@ impl MetaStore for MetaClient {
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
+        if let MetaQuery::Feature(query) = query {
+            return self.ask_feature(*query).await.map(QueryReply::from);
+        }
         let make = || MetaRpcRequest::QueryWithHashes { query: query.clone() };
         let attempt = || self.ask_once(&make, query_reply_in, META_DEADLINE);
-        self.patience.repeat(WaitCause::Metadata, attempt).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        if let Some(level) = query.format_level() {
-            self.require_format_level(level).await?;
-        }
-        let make = || MetaMessage::New(ExtendedRpcRequest::Query(query.clone()));
-        let take: fn(_) -> _ = |reply| match reply {
-            MetaReply::New(ExtendedRpcResponse::Query(result)) => Some(result.map_err(ExtendedFault::into_fault)),
-            _ => None,
-        };
-        let history = &SendHistory::default();
-        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, history });
         self.patience.repeat(WaitCause::Metadata, attempt).await
     }
 

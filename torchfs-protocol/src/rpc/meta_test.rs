@@ -8,6 +8,7 @@ use crate::checksum::block_checksums;
 use crate::ids::{ClientId, ClusterId, InodeId, MapVersion, NodeId, NodeUuid, RequestId, ShardId, StripeId};
 use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
+use crate::meta::maintenance::ChangeAuthor;
 use crate::meta::{
     Allocate, Allocation, ClusterMap, Command, ContentChange, FORMAT_LEVEL, FsStat, Heartbeat, HeartbeatReply,
     LeaseRequest, Listing, MetaOp, MetaQuery, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply,
@@ -85,7 +86,7 @@ impl Node {
 
 #[async_trait]
 impl MetaService for Node {
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault> {
         self.lead().await?;
         self.cluster.faults.lock().pop().map_or(Ok(()), Err)?;
         if command.op.ops().is_empty() && !self.cluster.has_applied_earlier_attempt.load(Ordering::SeqCst) {

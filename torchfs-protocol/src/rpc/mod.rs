@@ -99,6 +99,7 @@ pub use store::StoreClient;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{MetaId, ShardId, StripeId};
+use crate::meta::Unused;
 use crate::meta::{
     Allocate, Allocation, Heartbeat, HeartbeatReply, MembersReply, MembersRequest, MetaQuery, OpenFilesReport,
     QueryReply, Watch, WatchAnswer,
@@ -178,10 +179,6 @@ impl From<Error> for MetaFault {
         MetaFault::Failed(error)
     }
 }
-
-/// The argument of a method that no peer calls. The method stays, because methods are numbered by their position.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Unused {}
 
 /// Metadata for clients and storage nodes; the methods are those of [`MetaStore`](crate::meta::MetaStore).
 #[tarpc::service]

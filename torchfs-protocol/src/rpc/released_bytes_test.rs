@@ -1,7 +1,7 @@
 //! Each variant of each request, response and stored response has the bytes that the release gave it.
 
 use crate::error::{Error, ErrorDetail, Result};
-use crate::meta::{ExtendedResponse, MetaRequest, MetaResponse, StoredOutcome};
+use crate::meta::{MetaRequest, MetaResponse, StoredOutcome};
 use crate::rpc::cache_node::{CacheRpcRequest, CacheRpcResponse};
 use crate::rpc::codec::{self, FrameHeader, HEADER_BYTES};
 use crate::rpc::extended::{MetaMessage, MetaReply};
@@ -34,14 +34,14 @@ fn messages_of_storage_and_cache_nodes() {
 #[test]
 fn stored_responses() {
     let encode =
-        |outcome: &Result<ExtendedResponse>| postcard::to_vec(&StoredOutcome::new(outcome.clone())).expect("encodes");
+        |outcome: &Result<MetaResponse>| postcard::to_vec(&StoredOutcome::new(outcome.clone())).expect("encodes");
     let decode = |bytes: &[u8]| postcard::from_bytes(bytes).map(outcome_of);
     ReleasedBytes { name: "stored_responses", encode, decode }.check(|| {
         let mut outcomes: Vec<_> = variants().into_iter().map(outcome_of).collect();
         // A detail is encoded as bytes, so `variants` does not find it in an error.
         for detail in variants::<ErrorDetail>() {
             let error = Error::busy("text").with_detail(Some(detail));
-            outcomes.push(Ok(ExtendedResponse::Base(MetaResponse::Batch(vec![Err(error.clone())]))));
+            outcomes.push(Ok(MetaResponse::Batch(vec![Err(error.clone())])));
             outcomes.push(Err(error));
         }
         outcomes
@@ -54,7 +54,7 @@ fn details_of_errors() {
     ReleasedBytes { name: "error_details", encode, decode: |bytes| postcard::from_bytes(bytes) }.check(variants);
 }
 
-fn outcome_of(stored: StoredOutcome) -> Result<ExtendedResponse> {
+fn outcome_of(stored: StoredOutcome) -> Result<MetaResponse> {
     stored.into_outcome(&MetaRequest::Batch(Vec::new()))
 }
 

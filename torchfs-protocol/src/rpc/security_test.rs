@@ -11,8 +11,9 @@ use crate::checksum::block_checksums;
 use crate::group::CacheNodeId;
 use crate::ids::{ClientId, ClusterId, InodeId, NodeId, NodeUuid, RequestId, StripeId};
 use crate::layout::Profile;
+use crate::meta::maintenance::ChangeAuthor;
 use crate::meta::{
-    AddedOp, AttrChange, Command, ContentChange, DelegationId, ExtendedOp, ExtendedQuery, FileLock, IfExists,
+    AttrChange, Command, ContentChange, DeferredOp, DelegationId, FeatureOp, FeatureQuery, FileLock, IfExists,
     InternalOp, LeaseRequest, LockAction, LockMode, LockOwner, MetaOp, MetaResponse, NewInode, NewKind, NodeLoad,
     OriginId, OriginRecord, Quota, RenameMode, SnapshotOp, SnapshotQuery, XattrMode,
 };
@@ -99,7 +100,7 @@ fn deaf<T>() -> Result<T, MetaFault> {
 
 #[async_trait]
 impl MetaService for DeafService {
-    async fn apply(&self, _: Command) -> Result<MetaResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, _: Command) -> Result<MetaResponse, MetaFault> {
         deaf()
     }
     async fn query(&self, _: MetaQuery) -> Result<QueryReply, MetaFault> {
@@ -153,13 +154,10 @@ fn scoped_answer<T>() -> Result<T, MetaFault> {
 
 #[async_trait]
 impl MetaService for ScopedService {
-    async fn apply(&self, _: Command) -> Result<MetaResponse, MetaFault> {
+    async fn apply(&self, _: ChangeAuthor, _: Command) -> Result<MetaResponse, MetaFault> {
         scoped_answer()
     }
     async fn query(&self, _: MetaQuery) -> Result<QueryReply, MetaFault> {
-        scoped_answer()
-    }
-    async fn query_extended(&self, _: ExtendedQuery) -> Result<crate::meta::ExtendedAnswer, MetaFault> {
         scoped_answer()
     }
     async fn allocate(&self, _: Allocate) -> Result<Vec<Allocation>, MetaFault> {
@@ -285,9 +283,9 @@ fn operations() -> Vec<(MetaOp, &'static [Role])> {
         (MetaOp::RemoveNode(NodeId(1)), ADMIN),
         (MetaOp::Internal(InternalOp::CountStripes), ADMIN),
         (MetaOp::Security(SecurityOp::RevokeToken(TokenId(1))), ADMIN),
-        (AddedOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into(), ADMIN),
-        (AddedOp::ReserveInodes(DELEGATION).into(), WRITERS),
-        (AddedOp::RecallDelegation { delegation: DELEGATION, revokes: true }.into(), ADMIN),
+        (DeferredOp::CreateOrigin(OriginRecord::new("s3://bucket", "")).into(), ADMIN),
+        (DeferredOp::ReserveInodes(DELEGATION).into(), WRITERS),
+        (DeferredOp::RecallDelegation { delegation: DELEGATION, revokes: true }.into(), ADMIN),
     ]
 }
 
@@ -361,7 +359,7 @@ fn meta_requests() -> Vec<(MetaRpcRequest, &'static [Role])> {
     requests
 }
 
-/// Every command, and every query of the extended service in both encodings.
+/// Every command, and every query of the extended service.
 fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
     let request = RequestId { client: ClientId(1), sequence: 1 };
     let command = |op| MetaMessage::New(Command { request, answered_below: 1, op }.into());
@@ -371,28 +369,22 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
     requests.push((command(crate::meta::MetaRequest::Batch(ops)), WRITERS));
     let lookup = MetaQuery::Lookup { parent: InodeId::ROOT, name: name("a") };
     for query in [
-        ExtendedQuery::Origin(OriginId(1)),
-        ExtendedQuery::OriginObjects(Vec::new()),
-        ExtendedQuery::OriginTotals,
-        ExtendedQuery::WriteBack(InodeId::ROOT),
-        ExtendedQuery::Holders,
-        ExtendedQuery::IsDelegated(DELEGATION),
-        ExtendedQuery::Names { holder: ClientId(1), query: lookup },
-    ] {
-        let old = MetaRpcRequest::Query { query: query.to_base().expect("has an old encoding") };
-        requests.push((MetaMessage::Base(old), READERS));
-        requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
-    }
-    for query in [
-        ExtendedQuery::TreeTotals(Vec::new()),
-        ExtendedQuery::QuotaRoom(InodeId::ROOT),
-        ExtendedQuery::Quotas { after: None },
-        ExtendedQuery::Snapshots(SnapshotQuery::Totals),
+        FeatureQuery::Origin(OriginId(1)),
+        FeatureQuery::OriginObjects(Vec::new()),
+        FeatureQuery::OriginTotals,
+        FeatureQuery::WriteBack(InodeId::ROOT),
+        FeatureQuery::Holders,
+        FeatureQuery::IsDelegated(DELEGATION),
+        FeatureQuery::Names { holder: ClientId(1), query: lookup },
+        FeatureQuery::TreeTotals(Vec::new()),
+        FeatureQuery::QuotaRoom(InodeId::ROOT),
+        FeatureQuery::Quotas { after: None },
+        FeatureQuery::Snapshots(SnapshotQuery::Totals),
     ] {
         requests.push((MetaMessage::New(ExtendedRpcRequest::Query(query)), READERS));
     }
     let (info, user) = (PeerInfo::new(PeerKind::Program("p".to_owned())), "ada".to_owned());
-    let descriptions = ExtendedRpcRequest::Query(ExtendedQuery::TokenDescriptions);
+    let descriptions = ExtendedRpcRequest::Query(FeatureQuery::TokenDescriptions);
     for request in [ExtendedRpcRequest::Introduce { info, user }, ExtendedRpcRequest::Peers, descriptions] {
         requests.push((MetaMessage::New(request), ALL));
     }
@@ -405,16 +397,16 @@ fn extended_requests() -> Vec<(MetaMessage, &'static [Role])> {
     }
     let join = join_secret(b'a').request(&[], Role::Admin, PendingKey::generate().expect("a key").public_key());
     requests.push((MetaMessage::New(ExtendedRpcRequest::Join(join)), ALL));
-    let set_quota = ExtendedOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
+    let set_quota = FeatureOp::SetQuota { ino: InodeId(2), quota: Quota::default(), path: String::new() };
     let (token, _) = NewToken::generate(TokenGrant::Admin, DAY);
     for (op, roles) in [
         (set_quota, ADMIN),
-        (ExtendedOp::CountEntries(1), ADMIN),
-        (ExtendedOp::CreateToken(token, TokenDescription::default()), ADMIN),
-        (ExtendedOp::Snapshot(SnapshotOp::Remove { parent: InodeId::ROOT, name: name("a@1") }), WRITERS),
-        (ExtendedOp::Snapshot(SnapshotOp::Clean), ADMIN),
-        (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: true }), WRITERS),
-        (ExtendedOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: false }), ADMIN),
+        (FeatureOp::CountEntries(1), ADMIN),
+        (FeatureOp::CreateToken(token, TokenDescription::default()), ADMIN),
+        (FeatureOp::Snapshot(SnapshotOp::Remove { parent: InodeId::ROOT, name: name("a@1") }), WRITERS),
+        (FeatureOp::Snapshot(SnapshotOp::Clean), ADMIN),
+        (FeatureOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: true }), WRITERS),
+        (FeatureOp::Snapshot(SnapshotOp::SetProtection { root: InodeId(2), is_protected: false }), ADMIN),
     ] {
         requests.push((command(MetaOp::from(op).into()), roles));
     }

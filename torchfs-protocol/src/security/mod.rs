@@ -30,8 +30,6 @@ pub(crate) use join_secret::SecretProof;
 pub use join_secret::{JoinSecret, JoinSecrets, SecretJoinReply, SecretJoinRequest};
 pub use keyring::{Keyring, KnownCluster};
 pub use saved_addrs::SavedAddrs;
-#[doc(hidden)]
-pub use scope::FORMAT_LEVEL_SCOPES;
 pub use scope::{ScopeDirectory, TokenDescription};
 pub use seen_certificates::SeenCertificates;
 pub(crate) use subject::Permission;

@@ -10,10 +10,6 @@ use webpki::EndEntityCert;
 /// do not know them ignore them.
 const DNS_SUFFIX: &str = ".scope.torchfs";
 
-/// From this format level on, tokens can have a name and a scope.
-#[doc(hidden)]
-pub const FORMAT_LEVEL_SCOPES: u32 = 9;
-
 /// What an administrator has said about a token, besides its grant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -93,7 +93,6 @@ impl GatewayRig {
         builder.directory("/top").build_with(self.meta.store.clone(), self.stores.clone()).await.expect("builds")
     }
 
-    /// Hooks pass no extended queries on, so it knows no quotas.
     async fn counted_client(&self) -> Client {
         let (builder, meta) = (Client::builder().directory("/top"), HookedMeta::new(self.meta.clone()));
         builder.build_with(meta, self.stores.clone()).await.expect("builds")

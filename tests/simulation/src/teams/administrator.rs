@@ -10,7 +10,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
 use torchfs_core::content::origin_record;
-use torchfs_core::meta::{AddedOp, IfExists, Name, NewInode, NewKind, NodeState, OriginObject, Quota, SnapshotState};
+use torchfs_core::meta::{
+    DeferredOp, IfExists, Name, NewInode, NewKind, NodeState, OriginObject, Quota, SnapshotState,
+};
 use torchfs_core::rpc::join;
 use torchfs_core::security::{ClientAccess, KnownCluster, Role, TokenGrant, TokenId};
 use torchfs_core::{Client, Result};
@@ -83,7 +85,7 @@ async fn import_lazily(client: &Client, server: &MockHub, directory: &str) -> Re
         object.etag = Some(source.head(&key).await?.etag);
         let (name, inode) =
             (Name::new(key)?, NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None });
-        let create = AddedOp::CreateLazy { parent, name, inode, if_exists: IfExists::Fail, object, xattr: None };
+        let create = DeferredOp::CreateLazy { parent, name, inode, if_exists: IfExists::Fail, object, xattr: None };
         client.meta().apply(create.into()).await?;
     }
     Ok(())

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, IfExists, MetaOp};
+use torchfs_core::meta::{FORMAT_LEVEL, FeatureAnswer, FeatureQuery, IfExists, MetaOp};
 use torchfs_core::settings::{BATCH_OPS_MAX, LEASE_IDLE};
 use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, UploadOptions};
 use torchfs_meta::MetaSettings;
@@ -219,10 +219,10 @@ fn a_reader_with_a_scope_sees_each_change_without_a_lease() {
         }
         crowd.remove_and_read(1).await;
         let client = crowd.readers[0].meta();
-        let query = ExtendedQuery::Changes { client: client.client(), seen: client.seen() };
+        let query = FeatureQuery::Changes { client: client.client(), seen: client.seen() };
         crowd.import(5, 1).await;
-        match client.store().query_extended(query).await {
-            Ok(ExtendedAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
+        match client.store().query_feature(query).await {
+            Ok(FeatureAnswer::Changes { answer, .. }) => assert_eq!(answer.changed, Some(Vec::new())),
             other => panic!("{other:?}"),
         }
     });

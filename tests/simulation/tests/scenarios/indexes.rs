@@ -13,7 +13,7 @@ use torchfs_core::cache::Cache;
 use torchfs_core::client::bulk::{ContentPart, write_part};
 use torchfs_core::client::{DatasetView, IndexOrder};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{AttrChange, ExtendedOp, SnapshotOp};
+use torchfs_core::meta::{AttrChange, FeatureOp, SnapshotOp};
 use torchfs_core::policy::OrderName;
 use torchfs_core::snapshot_index::{Selection, SelectionKind};
 use torchfs_core::{
@@ -306,7 +306,7 @@ fn a_damaged_index_gives_the_listing_and_a_builder_that_ends_leaves_nothing() {
 
         let written = write_part(admin.stripes(), PROFILE, ContentPart::at(0, content(1, 1000))).await.expect("writes");
         let add = SnapshotOp::AddIndex { root, content: written.into_file(1000, None) };
-        admin.meta().apply_for_done(ExtendedOp::Snapshot(add).into()).await.expect("adds");
+        admin.meta().apply_for_done(FeatureOp::Snapshot(add).into()).await.expect("adds");
         let reader = BoundReader::open(cluster.file_client().await).await;
         let directory = reader.client.open_frozen(ROOT, None).await.expect("opens").expect("is frozen");
         let error = directory.summary().expect("has one").expect_err("is damaged").to_string();

@@ -6,9 +6,7 @@ use crate::network::cut_off;
 use crate::seeded::scenario;
 use std::time::Duration;
 use tokio::time::{Instant, advance, sleep};
-use torchfs_core::meta::{
-    ExtendedAnswer, ExtendedQuery, IfExists, MetaOp, SnapshotAnswer, SnapshotQuery, SnapshotState,
-};
+use torchfs_core::meta::{FeatureAnswer, FeatureQuery, IfExists, MetaOp, SnapshotAnswer, SnapshotQuery, SnapshotState};
 use torchfs_core::meta::{NewInode, NewKind};
 use torchfs_core::settings::{BATCH_OPS_MAX, META_ATTEMPT_DEADLINE};
 use torchfs_core::{MetaId, SnapshotOptions};
@@ -33,9 +31,9 @@ async fn begin_snapshot(cluster: &TestCluster) -> u64 {
 /// The number of copied files, which must not fall below `before`. `None` if the snapshot is ready.
 fn copied_files(node: &MetaNode, number: u64, before: u64) -> Option<u64> {
     let view = node.state().view().expect("reads");
-    let query = ExtendedQuery::Snapshots(SnapshotQuery::Progress(number));
-    let progress = match state::query_extended(&*view, None, &query) {
-        Ok(ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(mut found))) => found.remove(0),
+    let query = FeatureQuery::Snapshots(SnapshotQuery::Progress(number));
+    let progress = match state::query_feature(&*view, None, &query) {
+        Ok(FeatureAnswer::Snapshots(SnapshotAnswer::Snapshots(mut found))) => found.remove(0),
         other => panic!("{other:?}"),
     };
     assert!(progress.files >= before, "the build has started again");

@@ -14,9 +14,9 @@ use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
 use torchfs_core::client::bulk::{EntryCreation, NameOccupant, create_entries};
 use torchfs_core::layout::{Extent, Profile, StripeShape};
 use torchfs_core::meta::{
-    Allocate, Allocation, Command, ContentChange, ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, Heartbeat,
-    HeartbeatReply, IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind,
-    QueryReply, Quota, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ContentChange, FORMAT_LEVEL, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply,
+    IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind, QueryReply,
+    Quota, Watch, WatchAnswer,
 };
 use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
@@ -153,10 +153,6 @@ impl MetaStore for UnsafeMoves {
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         self.0.query(query).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        self.0.query_extended(query).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {

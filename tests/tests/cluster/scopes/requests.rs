@@ -13,9 +13,9 @@ use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::meta::maintenance::{MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
 use torchfs_core::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
 use torchfs_core::meta::{
-    AddedOp, Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash,
-    ExtendedAnswer, ExtendedOp, ExtendedQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest,
-    LockAction, MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord,
+    Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash, DeferredOp,
+    FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest, LockAction,
+    MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord,
     OpenFilesReport, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode,
     SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
@@ -75,7 +75,7 @@ const HASH: ContentHash = [7; 32];
 enum Request {
     Op(MetaOp),
     Query(MetaQuery),
-    Extended(ExtendedQuery),
+    Feature(FeatureQuery),
     Members(MembersRequest),
     Rpc(MetaRpcRequest),
 }
@@ -147,7 +147,7 @@ impl Target {
         let snapshot = Box::pin(snapshot(admin, path, marker)).await?;
         let snapshot_root = ino(admin, &below(&format!("{marker}@v1"))).await;
         let frozen = meta.lookup(snapshot_root, name("frozen")).await?;
-        meta.apply_for_done(ExtendedOp::Snapshot(SnapshotOp::SetHashes(vec![(frozen.ino, HASH)])).into()).await?;
+        meta.apply_for_done(FeatureOp::Snapshot(SnapshotOp::SetHashes(vec![(frozen.ino, HASH)])).into()).await?;
         let stripe = meta.open(file.ino).await?.1.stripes.remove(0);
         Ok(Target {
             path,
@@ -191,9 +191,9 @@ fn label() -> XattrName {
     XattrName::new("user.label").expect("a name")
 }
 
-fn create_lazy(parent: InodeId, text: &str, object: OriginObject) -> AddedOp {
+fn create_lazy(parent: InodeId, text: &str, object: OriginObject) -> DeferredOp {
     let (inode, if_exists) = (new_inode(NewKind::File), IfExists::Fail);
-    AddedOp::CreateLazy { parent, name: name(text), inode, if_exists, object, xattr: None }
+    DeferredOp::CreateLazy { parent, name: name(text), inode, if_exists, object, xattr: None }
 }
 
 /// What the rows need besides their target.
@@ -285,75 +285,75 @@ fn queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
         MetaQuery::BadShards => [(ANYWHERE, MetaQuery::BadShards)],
         MetaQuery::Repair => [(ANYWHERE, MetaQuery::Repair)],
         MetaQuery::RetainedTotals => [(ANYWHERE, MetaQuery::RetainedTotals)],
-    })
+    } except MetaQuery::Feature(_))
 }
 
-fn extended_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
-    use ExtendedQuery::Snapshots;
+fn feature_queries(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
+    use FeatureQuery::Snapshots;
     let (directory, file) = (at.directory, at.file.ino);
-    let names = |query| ExtendedQuery::Names { holder: context.sender, query };
-    rows!(Extended(ExtendedQuery) {
-        ExtendedQuery::Origin(_) => [(ANYWHERE, ExtendedQuery::Origin(at.origin))],
-        ExtendedQuery::OriginObjects(_) => [(FILTERED, ExtendedQuery::OriginObjects(vec![at.object]))],
-        ExtendedQuery::OriginTotals => [(ANYWHERE, ExtendedQuery::OriginTotals)],
-        ExtendedQuery::WriteBack(_) => [
-            ([YES, EMPTY, EMPTY, EMPTY], ExtendedQuery::WriteBack(directory)),
-            ([YES, EMPTY, EMPTY, EMPTY], ExtendedQuery::WriteBack(file)),
+    let names = |query| FeatureQuery::Names { holder: context.sender, query };
+    rows!(Feature(FeatureQuery) {
+        FeatureQuery::Origin(_) => [(ANYWHERE, FeatureQuery::Origin(at.origin))],
+        FeatureQuery::OriginObjects(_) => [(FILTERED, FeatureQuery::OriginObjects(vec![at.object]))],
+        FeatureQuery::OriginTotals => [(ANYWHERE, FeatureQuery::OriginTotals)],
+        FeatureQuery::WriteBack(_) => [
+            ([YES, EMPTY, EMPTY, EMPTY], FeatureQuery::WriteBack(directory)),
+            ([YES, EMPTY, EMPTY, EMPTY], FeatureQuery::WriteBack(file)),
         ],
-        ExtendedQuery::Holders => [([EMPTY; 4], ExtendedQuery::Holders)],
-        ExtendedQuery::UnhashedStripes => [(ANYWHERE, ExtendedQuery::UnhashedStripes)],
-        ExtendedQuery::Changes { .. } => [(ANYWHERE, ExtendedQuery::Changes { client: context.sender, seen: None })],
-        ExtendedQuery::Machines => [(ANYWHERE, ExtendedQuery::Machines)],
-        ExtendedQuery::IsDelegated(_) => [(ANYWHERE, ExtendedQuery::IsDelegated(DELEGATION))],
-        ExtendedQuery::Names { .. } => [
+        FeatureQuery::Holders => [([EMPTY; 4], FeatureQuery::Holders)],
+        FeatureQuery::UnhashedStripes => [(ANYWHERE, FeatureQuery::UnhashedStripes)],
+        FeatureQuery::Changes { .. } => [(ANYWHERE, FeatureQuery::Changes { client: context.sender, seen: None })],
+        FeatureQuery::Machines => [(ANYWHERE, FeatureQuery::Machines)],
+        FeatureQuery::IsDelegated(_) => [(ANYWHERE, FeatureQuery::IsDelegated(DELEGATION))],
+        FeatureQuery::Names { .. } => [
             (CONTAINED, names(MetaQuery::Lookup { parent: directory, name: name("file") })),
             (STAT, names(MetaQuery::List { ino: directory, after: None, limit: 100, extents: true })),
             (CONTAINED, names(MetaQuery::Resolve { from: directory, path: b"file".to_vec(), follow: true })),
             ([INVALID; 4], names(MetaQuery::Open(file))),
         ],
-        ExtendedQuery::TreeTotals(_) => [([YES, YES, EMPTY, EMPTY], ExtendedQuery::TreeTotals(vec![directory]))],
+        FeatureQuery::TreeTotals(_) => [([YES, YES, EMPTY, EMPTY], FeatureQuery::TreeTotals(vec![directory]))],
         // `df` asks for the root, which is an ancestor directory.
-        ExtendedQuery::QuotaRoom(_) => [
-            (STAT, ExtendedQuery::QuotaRoom(directory)),
-            (READ, ExtendedQuery::QuotaRoom(file)),
+        FeatureQuery::QuotaRoom(_) => [
+            (STAT, FeatureQuery::QuotaRoom(directory)),
+            (READ, FeatureQuery::QuotaRoom(file)),
         ],
-        ExtendedQuery::WriteRoom { .. } => [
-            (WRITE, ExtendedQuery::WriteRoom { ino: file, profile: Profile::DEFAULT, bytes: 1 }),
+        FeatureQuery::WriteRoom { .. } => [
+            (WRITE, FeatureQuery::WriteRoom { ino: file, profile: Profile::DEFAULT, bytes: 1 }),
         ],
-        ExtendedQuery::SnapshotSource(_) => [(READ, ExtendedQuery::SnapshotSource(at.snapshot_root))],
-        ExtendedQuery::FileDirectory(_) => [(READ, ExtendedQuery::FileDirectory(file))],
-        ExtendedQuery::FailedSave(_) => [(READ, ExtendedQuery::FailedSave(file))],
-        ExtendedQuery::Successor(_) => [(READ, ExtendedQuery::Successor(file))],
-        ExtendedQuery::Maintenance(_) => [
-            (STAT, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(directory))),
-            (READ, ExtendedQuery::Maintenance(MaintenanceQuery::ContentProfile(file))),
-            (READ, ExtendedQuery::Maintenance(MaintenanceQuery::LostEntries(file))),
-            (READ, ExtendedQuery::Maintenance(MaintenanceQuery::StagedBelow(directory))),
-            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
-            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
-            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
-            (NOWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Revocations {
+        FeatureQuery::SnapshotSource(_) => [(READ, FeatureQuery::SnapshotSource(at.snapshot_root))],
+        FeatureQuery::FileDirectory(_) => [(READ, FeatureQuery::FileDirectory(file))],
+        FeatureQuery::FailedSave(_) => [(READ, FeatureQuery::FailedSave(file))],
+        FeatureQuery::Successor(_) => [(READ, FeatureQuery::Successor(file))],
+        FeatureQuery::Maintenance(_) => [
+            (STAT, FeatureQuery::Maintenance(MaintenanceQuery::ContentProfile(directory))),
+            (READ, FeatureQuery::Maintenance(MaintenanceQuery::ContentProfile(file))),
+            (READ, FeatureQuery::Maintenance(MaintenanceQuery::LostEntries(file))),
+            (READ, FeatureQuery::Maintenance(MaintenanceQuery::StagedBelow(directory))),
+            (NOWHERE, FeatureQuery::Maintenance(MaintenanceQuery::StripeCopies(Vec::new()))),
+            (NOWHERE, FeatureQuery::Maintenance(MaintenanceQuery::NodeOrders(torchfs_core::NodeUuid(1)))),
+            (NOWHERE, FeatureQuery::Maintenance(MaintenanceQuery::BackupBoundary)),
+            (NOWHERE, FeatureQuery::Maintenance(MaintenanceQuery::Revocations {
                 node: torchfs_core::NodeUuid(1), stored: Vec::new(),
             })),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::ScopeBorders(Vec::new()))),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::WidensAccess(vec![(file, directory)]))),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::LazyFiles(Vec::new()))),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::MayBeAtOrigin("bucket".to_owned()))),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Overview)),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::Tolerance)),
-            (ANYWHERE, ExtendedQuery::Maintenance(MaintenanceQuery::EarlyExpiry)),
-            (FILTERED, ExtendedQuery::Maintenance(MaintenanceQuery::FileProfiles(vec![file]))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::ScopeBorders(Vec::new()))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::WidensAccess(vec![(file, directory)]))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::LazyFiles(Vec::new()))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::MayBeAtOrigin("bucket".to_owned()))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::StripeFates(Vec::new()))),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::Overview)),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::Tolerance)),
+            (ANYWHERE, FeatureQuery::Maintenance(MaintenanceQuery::EarlyExpiry)),
+            (FILTERED, FeatureQuery::Maintenance(MaintenanceQuery::FileProfiles(vec![file]))),
         ],
-        ExtendedQuery::Xattrs { .. } => [
-            (FILTERED, ExtendedQuery::Xattrs { inodes: vec![file], prefix: "user.".to_owned() }),
+        FeatureQuery::Xattrs { .. } => [
+            (FILTERED, FeatureQuery::Xattrs { inodes: vec![file], prefix: "user.".to_owned() }),
         ],
-        ExtendedQuery::FileHashes(_) => [(ANYWHERE, ExtendedQuery::FileHashes(Vec::new()))],
-        ExtendedQuery::FormatLevel => [(ANYWHERE, ExtendedQuery::FormatLevel)],
-        ExtendedQuery::SnapshotUsage(_) => [(FILTERED, ExtendedQuery::SnapshotUsage(vec![directory]))],
-        ExtendedQuery::ScopeDirectories => [(ANYWHERE, ExtendedQuery::ScopeDirectories)],
-        ExtendedQuery::Quotas { .. } => [(ANYWHERE, ExtendedQuery::Quotas { after: None })],
-        ExtendedQuery::TokenDescriptions => [(ANYWHERE, ExtendedQuery::TokenDescriptions)],
+        FeatureQuery::FileHashes(_) => [(ANYWHERE, FeatureQuery::FileHashes(Vec::new()))],
+        FeatureQuery::FormatLevel => [(ANYWHERE, FeatureQuery::FormatLevel)],
+        FeatureQuery::SnapshotUsage(_) => [(FILTERED, FeatureQuery::SnapshotUsage(vec![directory]))],
+        FeatureQuery::ScopeDirectories => [(ANYWHERE, FeatureQuery::ScopeDirectories)],
+        FeatureQuery::Quotas { .. } => [(ANYWHERE, FeatureQuery::Quotas { after: None })],
+        FeatureQuery::TokenDescriptions => [(ANYWHERE, FeatureQuery::TokenDescriptions)],
         Snapshots(SnapshotQuery::List { .. }) => [(ANYWHERE, Snapshots(SnapshotQuery::List { after: None }))],
         Snapshots(SnapshotQuery::Progress(_)) => [(FILTERED, Snapshots(SnapshotQuery::Progress(at.snapshot)))],
         Snapshots(SnapshotQuery::OfRoot(_)) => [(FILTERED, Snapshots(SnapshotQuery::OfRoot(at.snapshot_root)))],
@@ -439,8 +439,8 @@ fn operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
         ],
         MetaOp::DropVersions(_) => [(WRITE, MetaOp::DropVersions(vec![at.versions[2]]))],
         MetaOp::SetRetention { .. } => [(WRITE, MetaOp::SetRetention { ino: parent, retention: Some(2 * LIFETIME) })],
-        // `extended_operations` has the rows for its content.
-        MetaOp::NestedBatch(_) => [(WRITE, AddedOp::SetWriteBack { ino: parent, write_back: Some(true) }.into())],
+        // `feature_operations` has the rows for its content.
+        MetaOp::Feature(_) => [(WRITE, DeferredOp::SetWriteBack { ino: parent, write_back: Some(true) }.into())],
         MetaOp::ReportShards(_) => [(NOWHERE, MetaOp::ReportShards(vec![shard]))],
         MetaOp::ReportGoodShards(_) => [(NOWHERE, MetaOp::ReportGoodShards(vec![shard]))],
         MetaOp::ReportHashes { .. } => [(NOWHERE, MetaOp::ReportHashes { node: node.id, hashes: Vec::new() })],
@@ -456,15 +456,15 @@ fn operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
         Security(SecurityOp::ReplaceAuthority(_)) => [
             (NOWHERE, Security(SecurityOp::ReplaceAuthority(AuthorityPem(String::new())))),
         ],
-    })
+    } except MetaOp::NestedBatch)
 }
 
 fn new_token() -> NewToken {
     NewToken::generate(TokenGrant::Admin, LIFETIME).0
 }
 
-fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
-    use ExtendedOp::{Added, Publish, Snapshot};
+fn feature_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
+    use FeatureOp::{Added, Publish, Snapshot};
     let (parent, root, delegation) = (at.directory, at.snapshot_root, DELEGATION);
     let origin = OriginRecord::new(format!("http://{}/other/", context.node.addr), "");
     let (source, label, parent_path) = (Some(name(at.marker)), "v2".to_owned(), at.path.to_owned());
@@ -474,8 +474,8 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
     let save = FailedSave::new(&Error::new(ErrorKind::Io, "lost"), Some(Default::default()));
     let expected = vec![ExpectedDirectory { parent, name: name("expected"), ino: at.empty_directory, entries: 0 }];
     let separate =
-        |ino| ExtendedOp::SeparateExtents { ino, version: torchfs_core::Version(0), change: ContentChange::nothing() };
-    rows!(Op(ExtendedOp) {
+        |ino| FeatureOp::SeparateExtents { ino, version: torchfs_core::Version(0), change: ContentChange::nothing() };
+    rows!(Op(FeatureOp) {
         Publish(PublishOp::File(_)) => [
             (WRITE, publication(create)),
             (NOWHERE, publication(create_lazy(parent, "imported", OriginObject::new(at.origin, "key", 5)).into())),
@@ -487,54 +487,54 @@ fn extended_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Requ
             (WRITE, Publish(PublishOp::Transaction { without_settings: Some(at.empty_directory), expected: Vec::new() })),
             (WRITE, Publish(PublishOp::Transaction { without_settings: None, expected })),
         ],
-        Added(AddedOp::CreateOrigin(_)) => [(NOWHERE, Added(AddedOp::CreateOrigin(origin)))],
-        Added(AddedOp::CreateLazy { .. }) => [
-            (NOWHERE, Added(create_lazy(parent, "imported", OriginObject::new(at.origin, "key", 5)))),
+        Deferred(DeferredOp::CreateOrigin(_)) => [(NOWHERE, Deferred(DeferredOp::CreateOrigin(origin)))],
+        Deferred(DeferredOp::CreateLazy { .. }) => [
+            (NOWHERE, Deferred(create_lazy(parent, "imported", OriginObject::new(at.origin, "key", 5)))),
         ],
-        Added(AddedOp::SetWriteBack { .. }) => [
-            (WRITE, Added(AddedOp::SetWriteBack { ino: parent, write_back: Some(true) })),
+        Deferred(DeferredOp::SetWriteBack { .. }) => [
+            (WRITE, Deferred(DeferredOp::SetWriteBack { ino: parent, write_back: Some(true) })),
         ],
-        Added(AddedOp::Delegate { .. }) => [(WRITE, Added(delegate(parent)))],
-        Added(AddedOp::ReserveInodes(_)) => [(DELEGATED, Added(AddedOp::ReserveInodes(delegation)))],
-        Added(AddedOp::Sequence { .. }) => [
-            (DELEGATED, Added(AddedOp::Sequence { delegation, steps: Vec::new(), is_last: false })),
+        Deferred(DeferredOp::Delegate { .. }) => [(WRITE, Deferred(delegate(parent)))],
+        Deferred(DeferredOp::ReserveInodes(_)) => [(DELEGATED, Deferred(DeferredOp::ReserveInodes(delegation)))],
+        Deferred(DeferredOp::Sequence { .. }) => [
+            (DELEGATED, Deferred(DeferredOp::Sequence { delegation, steps: Vec::new(), is_last: false })),
         ],
-        Added(AddedOp::RecallDelegation { .. }) => [
-            (NOWHERE, Added(AddedOp::RecallDelegation { delegation, revokes: true })),
+        Deferred(DeferredOp::RecallDelegation { .. }) => [
+            (NOWHERE, Deferred(DeferredOp::RecallDelegation { delegation, revokes: true })),
         ],
-        Added(AddedOp::ReturnDelegation(_)) => [(ANYWHERE, Added(AddedOp::ReturnDelegation(delegation)))],
-        ExtendedOp::HoldAppends { .. } => [(WRITE, ExtendedOp::HoldAppends { delegation, directory: parent })],
-        ExtendedOp::AbandonDelegation(_) => [(ANYWHERE, ExtendedOp::AbandonDelegation(delegation))],
-        ExtendedOp::SetQuota { .. } => [
-            (NOWHERE, ExtendedOp::SetQuota { ino: parent, quota: Quota::default(), path: at.path.to_owned() }),
+        Deferred(DeferredOp::ReturnDelegation(_)) => [(ANYWHERE, Deferred(DeferredOp::ReturnDelegation(delegation)))],
+        FeatureOp::HoldAppends { .. } => [(WRITE, FeatureOp::HoldAppends { delegation, directory: parent })],
+        FeatureOp::AbandonDelegation(_) => [(ANYWHERE, FeatureOp::AbandonDelegation(delegation))],
+        FeatureOp::SetQuota { .. } => [
+            (NOWHERE, FeatureOp::SetQuota { ino: parent, quota: Quota::default(), path: at.path.to_owned() }),
         ],
-        ExtendedOp::SetSnapshotQuota { .. } => [
-            (NOWHERE, ExtendedOp::SetSnapshotQuota { ino: parent, bytes: Some(0), path: at.path.to_owned() }),
+        FeatureOp::SetSnapshotQuota { .. } => [
+            (NOWHERE, FeatureOp::SetSnapshotQuota { ino: parent, bytes: Some(0), path: at.path.to_owned() }),
         ],
-        ExtendedOp::RevertToOrigin { .. } => [
-            ([STALE, NO, NO, NO], ExtendedOp::RevertToOrigin { ino: at.file.ino, version: torchfs_core::Version(0) }),
+        FeatureOp::RevertToOrigin { .. } => [
+            ([STALE, NO, NO, NO], FeatureOp::RevertToOrigin { ino: at.file.ino, version: torchfs_core::Version(0) }),
         ],
-        ExtendedOp::SeparateExtents { .. } => [
+        FeatureOp::SeparateExtents { .. } => [
             ([STALE, NO, NO, NO], separate(at.file.ino)),
             (NOWHERE, separate(at.frozen.ino)),
         ],
-        ExtendedOp::RecordFileHashes(..) => [
-            (ANYWHERE, ExtendedOp::RecordFileHashes(torchfs_core::StripeId(1), Default::default())),
+        FeatureOp::RecordFileHashes(..) => [
+            (ANYWHERE, FeatureOp::RecordFileHashes(torchfs_core::StripeId(1), Default::default())),
         ],
-        ExtendedOp::Allocation(_) => [
-            (ANYWHERE, ExtendedOp::Allocation(AllocationOp::Release(Vec::new()))),
-            (NOWHERE, ExtendedOp::Allocation(AllocationOp::Expire(Vec::new()))),
+        FeatureOp::Allocation(_) => [
+            (ANYWHERE, FeatureOp::Allocation(AllocationOp::Release(Vec::new()))),
+            (NOWHERE, FeatureOp::Allocation(AllocationOp::Expire(Vec::new()))),
         ],
-        ExtendedOp::Maintenance(_) => [
-            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::SetRepairRate(None))),
-            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::SetTolerance(Default::default()))),
-            (NOWHERE, ExtendedOp::Maintenance(MaintenanceOp::NoteCopy {
+        FeatureOp::Maintenance(_) => [
+            (NOWHERE, FeatureOp::Maintenance(MaintenanceOp::SetRepairRate(None))),
+            (NOWHERE, FeatureOp::Maintenance(MaintenanceOp::SetTolerance(Default::default()))),
+            (NOWHERE, FeatureOp::Maintenance(MaintenanceOp::NoteCopy {
                 of: torchfs_core::StripeId(1), offset: 0, profile: Profile::DEFAULT, copy: torchfs_core::StripeId(2),
             })),
         ],
-        ExtendedOp::RecoverScope(..) => [(NOWHERE, ExtendedOp::RecoverScope(new_token().id, Vec::new()))],
-        ExtendedOp::CountEntries(_) => [(NOWHERE, ExtendedOp::CountEntries(1))],
-        ExtendedOp::CreateToken(..) => [(NOWHERE, ExtendedOp::CreateToken(new_token(), TokenDescription::default()))],
+        FeatureOp::RecoverScope(..) => [(NOWHERE, FeatureOp::RecoverScope(new_token().id, Vec::new()))],
+        FeatureOp::CountEntries(_) => [(NOWHERE, FeatureOp::CountEntries(1))],
+        FeatureOp::CreateToken(..) => [(NOWHERE, FeatureOp::CreateToken(new_token(), TokenDescription::default()))],
         // Hashes and digests are written once, so a reader could spoil them for everybody.
         Snapshot(SnapshotOp::SetHashes(_)) => [(WRITE, Snapshot(SnapshotOp::SetHashes(vec![(at.frozen.ino, HASH)])))],
         Snapshot(SnapshotOp::SetDigest { .. }) => [(WRITE, Snapshot(SnapshotOp::SetDigest { root, digest: HASH }))],
@@ -643,47 +643,24 @@ impl Answer {
         Answer { is_empty, ..Answer::of(reply) }
     }
 
-    fn of_extended(answer: ExtendedAnswer) -> Self {
+    fn of_feature(answer: FeatureAnswer) -> Self {
         let is_empty = match &answer {
-            ExtendedAnswer::Names(reply) => Answer::of_query(reply.clone()).is_empty,
-            ExtendedAnswer::OriginObjects(objects) => objects.is_empty(),
-            ExtendedAnswer::WriteBack(setting) => !setting.is_on,
-            ExtendedAnswer::Holders(holders) => holders.is_empty(),
-            ExtendedAnswer::TreeTotals(totals) => totals.iter().all(Option::is_none),
-            ExtendedAnswer::SnapshotUsage(usage) => usage.iter().all(Option::is_none),
-            ExtendedAnswer::Xattrs(inodes) => inodes.iter().all(Option::is_none),
-            ExtendedAnswer::Maintenance(MaintenanceAnswer::FileProfiles(all)) => all.iter().all(Option::is_none),
-            ExtendedAnswer::Quotas(quotas) => quotas.is_empty(),
-            ExtendedAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) => found.is_empty(),
-            ExtendedAnswer::Snapshots(SnapshotAnswer::Hashes(hashes)) => hashes.iter().all(Option::is_none),
-            ExtendedAnswer::Snapshots(SnapshotAnswer::Details(all)) => all.iter().all(Option::is_none),
-            ExtendedAnswer::TokenDescriptions(found) => found.is_empty(),
+            FeatureAnswer::Names(reply) => Answer::of_query(reply.clone()).is_empty,
+            FeatureAnswer::OriginObjects(objects) => objects.is_empty(),
+            FeatureAnswer::WriteBack(setting) => !setting.is_on,
+            FeatureAnswer::Holders(holders) => holders.is_empty(),
+            FeatureAnswer::TreeTotals(totals) => totals.iter().all(Option::is_none),
+            FeatureAnswer::SnapshotUsage(usage) => usage.iter().all(Option::is_none),
+            FeatureAnswer::Xattrs(inodes) => inodes.iter().all(Option::is_none),
+            FeatureAnswer::Maintenance(MaintenanceAnswer::FileProfiles(all)) => all.iter().all(Option::is_none),
+            FeatureAnswer::Quotas(quotas) => quotas.is_empty(),
+            FeatureAnswer::Snapshots(SnapshotAnswer::Snapshots(found)) => found.is_empty(),
+            FeatureAnswer::Snapshots(SnapshotAnswer::Hashes(hashes)) => hashes.iter().all(Option::is_none),
+            FeatureAnswer::Snapshots(SnapshotAnswer::Details(all)) => all.iter().all(Option::is_none),
+            FeatureAnswer::TokenDescriptions(found) => found.is_empty(),
             _ => false,
         };
         Answer { is_empty, ..Answer::of(answer) }
-    }
-}
-
-/// A store with the methods of release 0.2. Queries of the extended service pass it in their old encodings.
-#[derive(Debug)]
-struct OldEncodings(Arc<dyn MetaStore>);
-
-#[async_trait]
-impl MetaStore for OldEncodings {
-    async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.0.apply(command).await
-    }
-    async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.0.query(query).await
-    }
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.0.allocate(request).await
-    }
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.0.heartbeat(beat).await
-    }
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.0.watch(watch).await
     }
 }
 
@@ -692,7 +669,7 @@ async fn send(holder: &TokenHolder, addr: &str, request: Request, expected: &[Ou
     let (session, store) = (&holder.session, holder.session.store());
     match request {
         Request::Op(op) => {
-            let begins_batch = matches!(op.added(), Some(AddedOp::Sequence { .. }))
+            let begins_batch = matches!(op.deferred(), Some(DeferredOp::Sequence { .. }))
                 || matches!(op.publishing(), Some(PublishOp::Transaction { .. }));
             let mut answers = Vec::new();
             if !begins_batch {
@@ -704,12 +681,7 @@ async fn send(holder: &TokenHolder, addr: &str, request: Request, expected: &[Ou
             answers
         }
         Request::Query(query) => vec![store.query(query).await.map(Answer::of_query)],
-        Request::Extended(query) => {
-            let old = OldEncodings(store.clone()).query_extended(query.clone()).await;
-            let has_none = old.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported);
-            let answers = [Some(store.query_extended(query).await), (!has_none).then_some(old)];
-            answers.into_iter().flatten().map(|answer| answer.map(Answer::of_extended)).collect()
-        }
+        Request::Feature(query) => vec![store.query_feature(query).await.map(Answer::of_feature)],
         Request::Members(request) => vec![store.change_members(request).await.map(Answer::of)],
         Request::Rpc(request) => vec![Box::pin(call(holder, addr, request)).await],
     }
@@ -738,7 +710,7 @@ async fn call(holder: &TokenHolder, addr: &str, request: MetaRpcRequest) -> Resu
         // A new client asks for the level before this query.
         MetaRpcRequest::FormatLevel {} => {
             let store = MetaClient::connect(addrs, endpoint.clone()).await?;
-            store.query_extended(ExtendedQuery::TokenDescriptions).await.map(Answer::of)
+            store.query_feature(FeatureQuery::TokenDescriptions).await.map(Answer::of)
         }
         MetaRpcRequest::Introduce { info } => {
             let introduction = Introduction::new(info.clone());
@@ -807,28 +779,26 @@ async fn every_request_stays_within_the_scope() {
     secrets.push(SECRET.into());
     let before = Box::pin(protected_state(&admin, &targets)).await.expect("answers");
     let context = RowContext { own: &targets[0], sender: holder.session.client(), other_token, node: &node };
-    let (mut faults, mut old_encodings) = (Vec::new(), 0);
+    let mut faults = Vec::new();
     // The writable target is the last one, because its rows use up files that the others name.
     for (column, at) in targets.iter().enumerate().rev() {
         let tables = [
             queries(at, &context),
-            extended_queries(at, &context),
+            feature_queries(at, &context),
             members_requests(&context),
             rpc_requests(at, &context),
             operations(at, &context),
-            extended_operations(at, &context),
+            feature_operations(at, &context),
         ];
         for (rule, request) in tables.into_iter().flatten() {
-            let (asked, is_extended) = (format!("{request:?}"), matches!(request, Request::Extended(_)));
+            let asked = format!("{request:?}");
             let answers = Box::pin(send(&holder, &addr, request, rule[column])).await;
             assert!(!answers.is_empty(), "{asked} was not sent");
-            old_encodings += usize::from(is_extended && answers.len() == 2);
             let found = answers.iter().filter_map(|answer| fault(&asked, answer, rule[column], &secrets));
             faults.extend(found.map(|fault| format!("{}: {asked}: {fault}", at.path)));
         }
     }
     assert!(faults.is_empty(), "{}", faults.join("\n"));
-    assert_eq!(old_encodings, 4 * 11, "the rows for the queries of release 0.2");
     assert_eq!(Box::pin(protected_state(&admin, &targets)).await.expect("answers"), before);
     let security = holder.session.security().await.expect("answers");
     assert_eq!(security.tokens.iter().map(|token| token.id).collect::<Vec<_>>(), [holder.token]);

@@ -9,7 +9,7 @@ use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
 use torchfs_core::meta::{
-    AddedOp, Attr, ChangedObject, ContentChange, ExtendedOp, ExtendedResponse, LeaseRequest, LockAction, MetaOp, Quota,
+    Attr, ChangedObject, ContentChange, DeferredOp, FeatureOp, LeaseRequest, LockAction, MetaOp, OpReply, Quota,
     QuotaRoom, RenameMode, SequenceStep, SnapshotOp, Watch,
 };
 use torchfs_core::rpc::renew;
@@ -327,8 +327,8 @@ async fn sequences(team: &Team) {
     let file = admin.write_file("/teams/vision/held/first", "first").await.expect("writes");
     let (forged, readable) = (Box::pin(team.forged_contents()).await, team.content_of("/datasets/file").await);
     session.apply(delegate(held).into()).await.expect("delegates");
-    let reserved = session.apply_extended(ExtendedOp::Added(AddedOp::ReserveInodes(DELEGATION))).await;
-    let Ok(ExtendedResponse::ReservedInodes(reserved)) = reserved else { panic!("{reserved:?}") };
+    let reserved = session.apply(DeferredOp::ReserveInodes(DELEGATION).into()).await;
+    let Ok(OpReply::ReservedInodes(reserved)) = reserved else { panic!("{reserved:?}") };
     assert_eq!(admin.meta().delegation_holders().await.expect("answers").len(), 1);
     assert!(session.delegation_holders().await.expect("answers").is_empty());
 
@@ -336,7 +336,7 @@ async fn sequences(team: &Team) {
     let succeeds = async |second: MetaOp, is_last: bool| {
         let shown = second.content().map(|_| Attr { ino: reserved, version: Version::NEW, ..file.clone() });
         let steps = [None, shown].map(|shown| SequenceStep { time: SystemTime::now().into(), shown }).to_vec();
-        let sequence = AddedOp::Sequence { delegation: DELEGATION, steps, is_last };
+        let sequence = DeferredOp::Sequence { delegation: DELEGATION, steps, is_last };
         let ops = vec![sequence.into(), MetaOp::Unlink { parent: held, name: name("first") }, second];
         session.batch(ops).await.is_ok_and(|replies| replies.iter().any(Result::is_ok))
     };
@@ -374,7 +374,7 @@ async fn snapshots(team: &Team) {
     let (admin, client, session) = (&team.admin, &team.holder.client, &team.holder.session);
     let teams = ino(admin, "/teams").await;
     let remove = async |parent: InodeId, text: &str| {
-        session.apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name: name(text) }).into()).await
+        session.apply_for_done(FeatureOp::Snapshot(SnapshotOp::Remove { parent, name: name(text) }).into()).await
     };
     for (parent, source) in [("/", "datasets"), ("/", "teams"), ("/teams", "secret")] {
         assert_denied(Box::pin(snapshot(client, parent, source)).await);

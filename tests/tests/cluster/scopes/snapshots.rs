@@ -4,7 +4,7 @@ use super::{DELEGATION, ino, start};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::process::Stdio;
-use torchfs_core::meta::{ExtendedOp, MetaSession, SnapshotState};
+use torchfs_core::meta::{FeatureOp, MetaSession, SnapshotState};
 use torchfs_tests::{CREDENTIALS, run, wait_until_ok};
 
 /// The exit code for "permission denied".
@@ -54,7 +54,7 @@ async fn a_team_describes_protects_and_cancels_its_snapshots() {
     // A holder that returns nothing keeps the builds from ending. Each of its requests shows that it is alive.
     by("team", "mkdir /team/data").ok();
     let holder = MetaSession::new(client.meta().store().clone());
-    let hold = ExtendedOp::HoldAppends { delegation: DELEGATION, directory: ino(&client, "/team/data").await };
+    let hold = FeatureOp::HoldAppends { delegation: DELEGATION, directory: ino(&client, "/team/data").await };
     holder.apply_for_done(hold.clone().into()).await.expect("holds");
     let unfinished = async |count: usize| {
         let check = async || {

@@ -3,7 +3,7 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::publish::{ExpectedEntry, FilePublication, PublishOp};
-use crate::meta::{AddedOp, Attr, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
+use crate::meta::{Attr, DeferredOp, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
 use crate::namespace::{Namespace, staging_name};
 use crate::settings::BATCH_OPS_MAX;
 use futures::future::{BoxFuture, join_all};
@@ -184,15 +184,15 @@ fn with_name(op: &MetaOp, other: Option<&Name>) -> (InodeId, Name, MetaOp) {
         let renamed = FilePublication { name: chosen(&file.name), expected: ExpectedEntry::Nothing, ..*file.clone() };
         return (file.parent, file.name.clone(), PublishOp::File(Box::new(renamed)).into());
     }
-    match (op.clone(), op.added().cloned()) {
+    match (op.clone(), op.deferred().cloned()) {
         (MetaOp::Create { parent, name, inode, content, .. }, _) => {
             (parent, name.clone(), MetaOp::Create { parent, name: chosen(&name), inode, if_exists, content })
         }
         (MetaOp::Link { ino, parent, name }, _) => {
             (parent, name.clone(), MetaOp::Link { ino, parent, name: chosen(&name) })
         }
-        (_, Some(AddedOp::CreateLazy { parent, name, inode, object, xattr, .. })) => {
-            let op = AddedOp::CreateLazy { parent, name: chosen(&name), inode, if_exists, object, xattr };
+        (_, Some(DeferredOp::CreateLazy { parent, name, inode, object, xattr, .. })) => {
+            let op = DeferredOp::CreateLazy { parent, name: chosen(&name), inode, if_exists, object, xattr };
             (parent, name, op.into())
         }
         _ => unreachable!("this operation creates no name: {op:?}"),

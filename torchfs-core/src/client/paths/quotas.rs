@@ -3,7 +3,7 @@
 use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Context, Result};
-use crate::meta::{ExtendedOp, Quota, QuotaUsage};
+use crate::meta::{FeatureOp, Quota, QuotaUsage};
 use crate::namespace::shown;
 
 impl Client {
@@ -28,7 +28,7 @@ impl Client {
     pub async fn set_quota<F>(&self, path: impl AsPath<F>, quota: Quota) -> Result<()> {
         let path = path.path_bytes();
         let ino = self.stat(path).await?.ino;
-        let op = ExtendedOp::SetQuota { ino, quota, path: String::from_utf8_lossy(path).into_owned() };
+        let op = FeatureOp::SetQuota { ino, quota, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
 
@@ -41,7 +41,7 @@ impl Client {
     pub async fn set_snapshot_quota<F>(&self, path: impl AsPath<F>, bytes: Option<u64>) -> Result<()> {
         let path = path.path_bytes();
         let ino = self.stat(path).await?.ino;
-        let op = ExtendedOp::SetSnapshotQuota { ino, bytes, path: String::from_utf8_lossy(path).into_owned() };
+        let op = FeatureOp::SetSnapshotQuota { ino, bytes, path: String::from_utf8_lossy(path).into_owned() };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
 

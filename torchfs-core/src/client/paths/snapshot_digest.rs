@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
-use crate::meta::{ContentHash, ExtendedOp, FileKind, SnapshotOp};
+use crate::meta::{ContentHash, FeatureOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::namespace::shown;
 use crate::remote_path::RemotePath;
@@ -299,7 +299,7 @@ impl<'a> DigestRun<'a> {
         if !self.may_store {
             return Ok(());
         }
-        let applied = Box::pin(self.client.namespace().apply_for_done(ExtendedOp::Snapshot(op).into())).await;
+        let applied = Box::pin(self.client.namespace().apply_for_done(FeatureOp::Snapshot(op).into())).await;
         let Err(error) = applied else { return Ok(()) };
         match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnly | ErrorKind::NoSpace => {

@@ -9,7 +9,7 @@ use crate::content::FileContent;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::integrity::FileHash;
-use crate::meta::{ContentChange, ExtendedOp, FileKind, SnapshotOp};
+use crate::meta::{ContentChange, FeatureOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{ArchiveRows, IndexWriter, TextLine, is_indexed_text};
@@ -67,7 +67,7 @@ impl Client {
             let root = self.root_of_snapshot(&resolved).await?;
             // An empty index is refused last, so this meets all other refusals before the work.
             let probe = commit_op(root, outdated, ContentChange::nothing());
-            match self.meta().apply_for_done(ExtendedOp::Snapshot(probe).into()).await {
+            match self.meta().apply_for_done(FeatureOp::Snapshot(probe).into()).await {
                 Err(error) if error.kind() == ErrorKind::Exists => return Ok(None),
                 Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
                 _ => {}
@@ -92,7 +92,7 @@ impl Client {
     pub fn remove_index<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let root = self.root_of_snapshot(&self.namespace().resolve(path.bytes()).await?).await?;
-            self.meta().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::RemoveIndex { root }).into()).await
+            self.meta().apply_for_done(FeatureOp::Snapshot(SnapshotOp::RemoveIndex { root }).into()).await
         })
     }
 }
@@ -238,7 +238,7 @@ impl IndexBuild {
             sender.wait(0).await?;
             let size = sender.sent_bytes();
             let content = std::mem::take(&mut sender.written).into_file(size, None);
-            match client.meta().apply_for_done(ExtendedOp::Snapshot(commit_op(root, outdated, content)).into()).await {
+            match client.meta().apply_for_done(FeatureOp::Snapshot(commit_op(root, outdated, content)).into()).await {
                 Err(error) if error.kind() == ErrorKind::Exists => Ok(None),
                 added => added.map(|()| Some(size)),
             }

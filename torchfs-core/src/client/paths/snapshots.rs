@@ -8,7 +8,7 @@ use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
 use crate::meta::{
-    Attr, ExtendedOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
+    Attr, FeatureOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
     SnapshotTotals, check_snapshot_message, snapshot_name,
 };
 use crate::namespace::{has_wildcards, plain, shown};
@@ -193,7 +193,7 @@ impl Client {
     /// # Errors
     /// `InvalidInput` if the snapshot is complete.
     pub async fn cancel_snapshot(&self, number: u64) -> Result<()> {
-        self.meta().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Cancel(number)).into()).await
+        self.meta().apply_for_done(FeatureOp::Snapshot(SnapshotOp::Cancel(number)).into()).await
     }
 
     /// The snapshot that a file or directory is in, at any depth. `None` if it is in none. Symbolic links are followed.
@@ -269,7 +269,7 @@ impl Client {
         }
         let (parent, name) = parent_and_name(resolved)?;
         let removal =
-            self.namespace().apply_for_done(ExtendedOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await;
+            self.namespace().apply_for_done(FeatureOp::Snapshot(SnapshotOp::Remove { parent, name }).into()).await;
         self.inner.orders.frozen.check_again();
         match removal {
             Err(error) if is_unfinished && error.kind() == ErrorKind::NotFound => Err(no_such_file()),
@@ -298,7 +298,7 @@ impl Client {
         let path = RemotePath::new(path);
         let change = async {
             let root = self.root_of_snapshot(&self.namespace().resolve_no_follow(path.bytes()).await?).await?;
-            self.meta().apply_for_done(ExtendedOp::Snapshot(op(root)).into()).await
+            self.meta().apply_for_done(FeatureOp::Snapshot(op(root)).into()).await
         };
         Box::pin(change).await.context(|| shown(path.bytes()))
     }

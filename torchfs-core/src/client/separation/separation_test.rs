@@ -3,11 +3,9 @@
 use crate::client::{Client, UploadOptions};
 use crate::error::Result;
 use crate::ids::StripeId;
+use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::maintenance::MaintenanceQuery;
-use crate::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery, ExtendedResponse, Heartbeat,
-    HeartbeatReply, MetaQuery, MetaResponse, MetaStore, QueryReply, Watch, WatchAnswer,
-};
+use crate::meta::{FeatureOp, FeatureQuery, MetaQuery, MetaStore, QueryReply};
 use crate::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
 use crate::settings::LEASE;
 use crate::shard::memory::MemoryStores;
@@ -17,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use torchfs_meta::state::StandaloneMetaStore;
 
-/// Counts the queries about scopes, which a store with hooks does not pass on.
+/// Counts the queries about scopes.
 #[derive(Debug)]
 struct ScopeQueryCounter {
     inner: StandaloneMetaStore,
@@ -25,36 +23,18 @@ struct ScopeQueryCounter {
 }
 
 #[async_trait]
-impl MetaStore for ScopeQueryCounter {
-    async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.inner.apply(command).await
-    }
-
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse> {
-        self.inner.apply_extended(command).await
+impl MetaHooks for ScopeQueryCounter {
+    fn inner(&self) -> &dyn MetaStore {
+        &self.inner
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.inner.query(query).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        if let ExtendedQuery::ScopeDirectories | ExtendedQuery::Maintenance(MaintenanceQuery::WidensAccess(_)) = query {
+        if let Some(FeatureQuery::ScopeDirectories | FeatureQuery::Maintenance(MaintenanceQuery::WidensAccess(_))) =
+            query.feature()
+        {
             self.count.fetch_add(1, Relaxed);
         }
-        self.inner.query_extended(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
+        self.inner.query(query).await
     }
 }
 
@@ -63,8 +43,8 @@ async fn start(directories: &[&str]) -> (Arc<ScopeQueryCounter>, Client, Client)
     let meta = Arc::new(ScopeQueryCounter { inner: StandaloneMetaStore::with_nodes(6), count: AtomicUsize::new(0) });
     meta.inner.set_time(SystemTime::now().into());
     let stores = Arc::new(MemoryStores::with_nodes(6));
-    let job = Client::builder().build_with(meta.clone(), stores.clone()).await.expect("builds");
-    let other = Client::builder().build_with(meta.clone(), stores).await.expect("builds");
+    let job = Client::builder().build_with(HookedMeta::new(meta.clone()), stores.clone()).await.expect("builds");
+    let other = Client::builder().build_with(HookedMeta::new(meta.clone()), stores).await.expect("builds");
 
     for directory in directories.iter().chain(&["/wb"]) {
         other.mkdir_all(directory).await.expect("creates");
@@ -78,7 +58,7 @@ async fn start(directories: &[&str]) -> (Arc<ScopeQueryCounter>, Client, Client)
 async fn create_scope(client: &Client, path: &str) {
     let scope = vec![ScopeDirectory::readable(client.stat(path).await.expect("is there").ino, path.to_owned())];
     let (token, _) = NewToken::generate(TokenGrant::Client(ClientAccess::ReadOnly), Duration::ZERO);
-    let create = ExtendedOp::CreateToken(token, TokenDescription::new(None, scope));
+    let create = FeatureOp::CreateToken(token, TokenDescription::new(None, scope));
     client.meta().apply_for_done(create.into()).await.expect("creates");
 }
 

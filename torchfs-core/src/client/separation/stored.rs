@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
 use crate::messages::hinted;
-use crate::meta::{Attr, ContentChange, ExtendedOp, FORMAT_LEVEL_0_8, FileKind, MetaOp, SnapshotQuery, SnapshotState};
+use crate::meta::{Attr, ContentChange, FORMAT_LEVEL_14, FeatureOp, FileKind, MetaOp, SnapshotQuery, SnapshotState};
 use crate::namespace::{TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -35,7 +35,7 @@ fn plain_move(FileKey { ino, version }: FileKey, change: ContentChange) -> MetaO
 }
 
 fn separation(FileKey { ino, version }: FileKey, change: ContentChange) -> MetaOp {
-    ExtendedOp::SeparateExtents { ino, version, change }.into()
+    FeatureOp::SeparateExtents { ino, version, change }.into()
 }
 
 /// What a walk has found.
@@ -93,7 +93,7 @@ impl Client {
             let TreeSurvey { uses, mut newest_stripes } = survey;
             let mixed = uses.into_mixed(self.stripes()).await.map_err(name_the_way_out)?;
             progress.bytes_total.fetch_add(mixed.iter().map(StripeUse::used_bytes).sum(), Relaxed);
-            let op = if self.meta().format_level().await? >= FORMAT_LEVEL_0_8 { separation } else { plain_move };
+            let op = if self.meta().format_level().await? >= FORMAT_LEVEL_14 { separation } else { plain_move };
             for some in mixed.chunks(TRIMS_AT_ONCE) {
                 all_succeed(join_all(some.iter().map(|used| self.leave_stripe(used, op))).await)
                     .map_err(name_the_way_out)?;

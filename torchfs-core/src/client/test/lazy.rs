@@ -10,7 +10,7 @@ use crate::client::{BatchEntry, Client, ClientBuilder, EpochOrder, PathList};
 use crate::content::origin_record;
 use crate::error::ErrorKind;
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, IfExists, Name, NewKind, OriginObject};
+use crate::meta::{DeferredOp, IfExists, Name, NewKind, OriginObject};
 use crate::namespace::UsageCounter;
 use crate::shard::fault::Fault;
 use bytes::Bytes;
@@ -52,7 +52,7 @@ impl LazyRig {
             object.etag = Some(source.head(&key).await.expect("exists").etag);
             let (name, inode) = (Name::new(key).expect("a name"), client.new_inode(NewKind::File));
             let (parent, if_exists) = (InodeId::ROOT, IfExists::Fail);
-            let create = AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr: None };
+            let create = DeferredOp::CreateLazy { parent, name, inode, if_exists, object, xattr: None };
             client.meta().apply(create.into()).await.expect("created");
         }
         proxy.clear_requests();

@@ -47,7 +47,7 @@ use crate::ids::NodeId;
 use crate::layout::{Extent, Profile};
 use crate::meta::hooked::{HookedMeta, MetaHooks};
 use crate::meta::{
-    AddedOp, Command, ContentChange, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
+    Command, ContentChange, DeferredOp, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
     MetaResponse, MetaStore, Name, NewKind, QueryReply, Watch, WatchAnswer,
 };
 use crate::shard::ShardStores;
@@ -112,7 +112,7 @@ impl MetaHooks for FaultyMeta {
         {
             return Err(Error::new(kind, "fault injected"));
         }
-        if let Some(AddedOp::Delegate { delegation, .. }) = command.op.ops().first().and_then(MetaOp::added) {
+        if let Some(DeferredOp::Delegate { delegation, .. }) = command.op.ops().first().and_then(MetaOp::deferred) {
             *self.delegation.lock() = Some(*delegation);
         }
         self.changes.fetch_add(1, Ordering::Relaxed);

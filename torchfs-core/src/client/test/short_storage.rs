@@ -2,10 +2,8 @@
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, Heartbeat, HeartbeatReply, MetaQuery, MetaResponse,
-    MetaStore, QueryReply, StorageRoom, Watch, WatchAnswer, WriteRoom,
-};
+use crate::meta::hooked::{HookedMeta, MetaHooks};
+use crate::meta::{FeatureAnswer, FeatureQuery, MetaQuery, MetaStore, QueryReply, StorageRoom, WriteRoom};
 use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,41 +22,27 @@ struct ShortStorage {
 }
 
 #[async_trait]
-impl MetaStore for ShortStorage {
-    async fn apply(&self, command: Command) -> Result<MetaResponse> {
-        self.inner.apply(command).await
+impl MetaHooks for ShortStorage {
+    fn inner(&self) -> &dyn MetaStore {
+        &self.inner
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        self.inner.query(query).await
-    }
-
-    async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
-        self.inner.allocate(request).await
-    }
-
-    async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply> {
-        self.inner.heartbeat(beat).await
-    }
-
-    async fn watch(&self, watch: Watch) -> Result<WatchAnswer> {
-        self.inner.watch(watch).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        let ExtendedQuery::WriteRoom { bytes, .. } = query else { return self.inner.query_extended(query).await };
+        let Some(&FeatureQuery::WriteRoom { bytes, .. }) = query.feature() else {
+            return self.inner.query(query).await;
+        };
         if bytes > self.room_bytes {
             tokio::time::sleep(self.refusal_time).await;
             return Err(Error::new(ErrorKind::NoSpace, "the storage nodes are full"));
         }
-        Ok(ExtendedAnswer::WriteRoom(WriteRoom { storage: StorageRoom::Short, ..WriteRoom::default() }))
+        Ok(FeatureAnswer::WriteRoom(WriteRoom { storage: StorageRoom::Short, ..WriteRoom::default() }).into())
     }
 }
 
 /// Checks that a writer gets most of the room, and no more.
 async fn assert_writes_end_at(room_bytes: u64, refusal_time: Duration) {
     let meta = ShortStorage { inner: StandaloneMetaStore::with_nodes(6), room_bytes, refusal_time };
-    let client = Client::builder().build_with(Arc::new(meta), Arc::new(MemoryStores::with_nodes(6)));
+    let client = Client::builder().build_with(HookedMeta::new(Arc::new(meta)), Arc::new(MemoryStores::with_nodes(6)));
     let file = client.await.expect("builds").create("/f").await.expect("creates");
     let mut accepted = 0;
     while file.write_at(accepted, Bytes::from(vec![1; WRITE_BYTES as usize])).await.is_ok() {

@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::client::{Client, ClientBuilder, DigestOptions, OpenOptions, SnapshotDigest};
 use crate::error::{ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::meta::{ExtendedOp, IfExists, Name, NewKind, SnapshotOp, SnapshotState};
+use crate::meta::{FeatureOp, IfExists, Name, NewKind, SnapshotOp, SnapshotState};
 use crate::namespace::UsageCounter;
 use crate::settings::LEASE;
 use crate::shard::memory::{MemoryStore, MemoryStores};
@@ -295,7 +295,7 @@ async fn verification_finds_a_wrong_stored_hash() {
         assert_eq!(digest_with(&client, "/a/data@v1/train", options).await.expect("verifies").0.files_read, 1);
     }
     let ino = client.stat("/a/data@v1/labels").await.expect("exists").ino;
-    let op = ExtendedOp::Snapshot(SnapshotOp::SetHashes(vec![(ino, [7; 32])]));
+    let op = FeatureOp::Snapshot(SnapshotOp::SetHashes(vec![(ino, [7; 32])]));
     client.meta().apply_for_done(op.into()).await.expect("stores");
     assert_fails(digest_with(&client, "/a/data@v1", options).await, ErrorKind::Corrupt, "labels: has the hash");
 }

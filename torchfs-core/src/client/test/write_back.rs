@@ -5,7 +5,7 @@ use crate::cache::Cache;
 use crate::client::{Client, ClientBuilder, WriteBackStats, unsaved_writes};
 use crate::error::ErrorKind;
 use crate::meta::memory::MemoryMeta;
-use crate::meta::{AddedOp, Attr, MetaSession, Name};
+use crate::meta::{Attr, DeferredOp, MetaSession, Name};
 use crate::settings::LEASE;
 use crate::shard::memory::MemoryStores;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ async fn names(client: &Client, path: &str) -> Vec<String> {
 /// Ends the latest delegation, as a leader does with a silent holder.
 pub(super) async fn revoke(rig: &ClientRig) {
     let delegation = rig.meta.delegation.lock().expect("a client has asked for a delegation");
-    let revoke = AddedOp::RecallDelegation { delegation, revokes: true };
+    let revoke = DeferredOp::RecallDelegation { delegation, revokes: true };
     MetaSession::new(rig.store()).apply(revoke.into()).await.expect("revokes");
 }
 

@@ -13,7 +13,7 @@ use crate::error::{Error, IfFound, Result};
 use crate::ids::InodeId;
 use crate::meta::publish::PublishOp;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, ExtendedOp, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer,
+    Attr, ChangedObject, DeferredOp, FeatureOp, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer,
 };
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -23,11 +23,11 @@ use std::sync::LazyLock;
 /// deletes its old checkpoint after it has written a new one.
 fn may_be_marker(op: &MetaOp) -> bool {
     let is_setting = matches!(op, MetaOp::SetProfile { .. } | MetaOp::SetRetention { .. })
-        || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }));
+        || matches!(op.deferred(), Some(DeferredOp::SetWriteBack { .. }));
     let changes_files = matches!(op, MetaOp::DropVersions(_)) || !op.touches().is_empty();
     let is_failure = matches!(op.publishing(), Some(PublishOp::MarkFailedSave { .. }));
     let is_move =
-        matches!(op, MetaOp::MoveExtents { .. }) || matches!(op.extended(), Some(ExtendedOp::SeparateExtents { .. }));
+        matches!(op, MetaOp::MoveExtents { .. }) || matches!(op.feature(), Some(FeatureOp::SeparateExtents { .. }));
     changes_files && !is_setting && !is_failure && !is_move
 }
 

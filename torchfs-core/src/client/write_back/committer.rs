@@ -14,7 +14,7 @@ use crate::content::FileContent;
 use crate::error::Result;
 use crate::ids::InodeId;
 use crate::layout::Stripe;
-use crate::meta::{AddedOp, Content, MetaOp, SequenceStep};
+use crate::meta::{Content, DeferredOp, MetaOp, SequenceStep};
 use crate::stripe::StripeIo;
 use crate::waits::WaitCause;
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ impl ChangeQueue {
             state.sequences[0].is_last = is_last;
             (state.delegation, is_last)
         };
-        ops.insert(0, AddedOp::Sequence { delegation, steps, is_last }.into());
+        ops.insert(0, DeferredOp::Sequence { delegation, steps, is_last }.into());
         let answer = self.session.batch(ops).await;
         let outcome = answer.and_then(|replies| replies.into_iter().try_for_each(|reply| reply.map(drop)));
         drop(owner);

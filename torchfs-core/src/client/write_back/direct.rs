@@ -10,7 +10,7 @@ use super::state::DirectRequest;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::meta::publish::PublishOp;
-use crate::meta::{AddedOp, ExtendedResponse, FileKind, MetaOp, MetaRequest, OpReply};
+use crate::meta::{DeferredOp, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
 
 /// Whether a request may overtake the queue: it changes no files.
 fn overtakes(request: &MetaRequest) -> bool {
@@ -43,13 +43,13 @@ impl Drop for DirectGuard<'_> {
 }
 
 impl ChangeQueue {
-    pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<ExtendedResponse> {
+    pub(super) async fn send_in_order(&self, request: MetaRequest) -> Result<MetaResponse> {
         if overtakes(&request) {
             return self.session.send(request).await;
         }
         let ops = || request.ops().iter();
         let changes_settings = ops().any(|op| {
-            matches!(op, MetaOp::SetProfile { .. }) || matches!(op.added(), Some(AddedOp::SetWriteBack { .. }))
+            matches!(op, MetaOp::SetProfile { .. }) || matches!(op.deferred(), Some(DeferredOp::SetWriteBack { .. }))
         });
         let moves =
             ops().any(|op| matches!(op, MetaOp::Rmdir { .. } | MetaOp::Rename { .. } | MetaOp::RestoreVersion { .. }));
@@ -73,7 +73,7 @@ impl ChangeQueue {
         let is_unknown =
             response.as_ref().is_err_and(|error| error.kind().is_transient() || error.kind() == ErrorKind::Io);
         guard.ends_grant = changes_settings || is_unknown;
-        for reply in response.iter().flat_map(ExtendedResponse::outcomes).flatten() {
+        for reply in response.iter().flat_map(MetaResponse::outcomes).flatten() {
             if let OpReply::Renamed { moved, other } = reply {
                 exposed.extend([moved.ino].into_iter().chain(*other));
                 // After an exchange, the other inode may be a directory too.

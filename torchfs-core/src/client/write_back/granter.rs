@@ -8,7 +8,7 @@ use super::ChangeQueue;
 use super::state::{Grant, HeldDirectory};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{AddedOp, DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, ExtendedOp, ExtendedResponse, RESERVED_INODES};
+use crate::meta::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, OpReply, RESERVED_INODES};
 use crate::settings::META_ATTEMPT_DEADLINE;
 use futures::future::BoxFuture;
 use std::time::{Duration, SystemTime};
@@ -126,7 +126,7 @@ impl ChangeQueue {
         };
         self.session.query_as_holder();
         let granted =
-            self.extend(AddedOp::Delegate { delegation, is_new, directory, time: SystemTime::now().into() }).await;
+            self.extend(DeferredOp::Delegate { delegation, is_new, directory, time: SystemTime::now().into() }).await;
         let mut state = self.state.lock();
         if let Err(error) = granted {
             state.denials.add(directory);
@@ -155,7 +155,7 @@ impl ChangeQueue {
         if !has_grant {
             return Ok(true);
         }
-        let ExtendedResponse::ReservedInodes(first) = self.extend(AddedOp::ReserveInodes(delegation)).await? else {
+        let OpReply::ReservedInodes(first) = self.extend(DeferredOp::ReserveInodes(delegation)).await? else {
             return Ok(false);
         };
         if let Some(grant) = &mut self.state.lock().grant {
@@ -166,8 +166,8 @@ impl ChangeQueue {
     }
 
     /// Adds a part to the delegation. Ends it if the client can no longer be sure what it has.
-    async fn extend(&self, op: AddedOp) -> Result<ExtendedResponse> {
-        let reply = self.session.apply_extended(ExtendedOp::Added(op)).await;
+    async fn extend(&self, op: DeferredOp) -> Result<OpReply> {
+        let reply = self.session.apply(op.into()).await;
         if let Some(grant) = &mut self.state.lock().grant {
             match &reply {
                 Ok(_) => (grant.parts, grant.used) = (grant.parts + 1, Instant::now()),
@@ -188,10 +188,10 @@ impl ChangeQueue {
         // A refused queue is over too.
         let is_refused = self.drain().await.is_err();
         let ending = async {
-            if is_refused && self.session.apply(ExtendedOp::AbandonDelegation(delegation).into()).await.is_ok() {
+            if is_refused && self.session.apply(FeatureOp::AbandonDelegation(delegation).into()).await.is_ok() {
                 return Ok(());
             }
-            self.session.apply(AddedOp::ReturnDelegation(delegation).into()).await.map(drop)
+            self.session.apply(DeferredOp::ReturnDelegation(delegation).into()).await.map(drop)
         };
         let returned = timeout(META_ATTEMPT_DEADLINE, ending).await;
         let mut state = self.state.lock();

@@ -46,7 +46,7 @@ use crate::AsPath;
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
 use crate::meta::{
-    AddedOp, Attr, ChangedObject, ExtendedResponse, MetaOp, MetaQuery, MetaRequest, MetaSession, Name, OpReply,
+    Attr, ChangedObject, DeferredOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply,
     QueryReply, SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
 use crate::namespace::{ChangeAcceptor, shown};
@@ -283,7 +283,7 @@ impl SessionLayer for ChangeQueue {
         self.admit_direct(ops).await
     }
 
-    async fn send(&self, request: MetaRequest) -> Result<ExtendedResponse> {
+    async fn send(&self, request: MetaRequest) -> Result<MetaResponse> {
         self.send_in_order(request).await
     }
 
@@ -388,7 +388,7 @@ impl Client {
     /// `NotFound`, `NotDirectory`.
     pub async fn set_write_back<F>(&self, path: impl AsPath<F>, write_back: Option<bool>) -> Result<()> {
         let path = path.path_bytes();
-        let op = AddedOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };
+        let op = DeferredOp::SetWriteBack { ino: self.stat(path).await?.ino, write_back };
         self.namespace().apply_for_done(op.into()).await.context(|| shown(path))
     }
 

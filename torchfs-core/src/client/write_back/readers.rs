@@ -8,7 +8,7 @@ use super::ChangeQueue;
 use super::state::QueueState;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{ChangedObject, FORMAT_LEVEL_0_8, WRITE_BACK_INODE, WatchAnswer};
+use crate::meta::{ChangedObject, FORMAT_LEVEL_14, WRITE_BACK_INODE, WatchAnswer};
 
 impl ChangeQueue {
     /// Returns `false` if no token of the cluster has a scope. It asks again only after tokens have changed.
@@ -25,8 +25,8 @@ impl ChangeQueue {
         };
 
         // Below format level 14, the leader may not report new tokens as changes.
-        let may_have_scopes = !self.session.scope_directories().await?.is_empty()
-            || self.session.format_level().await? < FORMAT_LEVEL_0_8;
+        let may_have_scopes =
+            !self.session.scope_directories().await?.is_empty() || self.session.format_level().await? < FORMAT_LEVEL_14;
         let scopes = &mut self.state.lock().scopes;
         if scopes.generation != generation {
             return Ok(true);

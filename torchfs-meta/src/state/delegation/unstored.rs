@@ -40,7 +40,7 @@ pub(crate) fn holders_of_appends(view: &dyn KvRead) -> Result<BTreeSet<ClientId>
     Ok(held_appends(&Tx::new(view))?.into_keys().collect())
 }
 
-/// See [`ExtendedOp::HoldAppends`](torchfs_protocol::meta::ExtendedOp::HoldAppends).
+/// See [`FeatureOp::HoldAppends`](torchfs_protocol::meta::FeatureOp::HoldAppends).
 pub(in crate::state) fn hold_appends(tx: &mut Tx<'_>, id: DelegationId, directory: InodeId) -> TxResult<()> {
     inode::changeable_directory(tx, directory)?;
     let Some(client) = tx.client else { return fail(ErrorKind::InvalidInput, "only a client can hold appends") };
@@ -119,7 +119,7 @@ pub(in crate::state) fn revoke(tx: &mut Tx<'_>, times: EntryTimes, id: Delegatio
     end_as_lost(tx, times, |_, other| other == id)
 }
 
-/// See [`ExtendedOp::AbandonDelegation`](torchfs_protocol::meta::ExtendedOp::AbandonDelegation).
+/// See [`FeatureOp::AbandonDelegation`](torchfs_protocol::meta::FeatureOp::AbandonDelegation).
 pub(in crate::state) fn abandon(tx: &mut Tx<'_>, times: EntryTimes, id: DelegationId) -> TxResult<()> {
     let sender = tx.client;
     end_as_lost(tx, times, |client, own| Some(client) == sender && own.number <= id.number)

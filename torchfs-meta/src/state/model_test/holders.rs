@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use std::ops::Range;
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, Attr, AttrChange, ContentChange, DelegationId, FileKind, IfExists, MetaOp, MetaQuery,
-    MetaRequest, Name, NewInode, NewKind, OpReply, RESERVED_INODES, RenameMode, SequenceStep, Timestamp,
+    Attr, AttrChange, ContentChange, DeferredOp, DelegationId, FileKind, IfExists, MetaOp, MetaQuery, MetaRequest,
+    Name, NewInode, NewKind, OpReply, RESERVED_INODES, RenameMode, SequenceStep, Timestamp,
 };
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result, Version};
 
@@ -261,9 +261,9 @@ impl HolderRun {
             RunStep::Plain(step) => self.stores.same(step),
             RunStep::Holder(holder, action) => self.act(*holder, action),
         }
-        self.stores.ask_added(&AddedQuery::Holders);
+        self.stores.ask_feature(FeatureQuery::Holders);
         (0..HOLDERS)
-            .for_each(|holder| self.stores.ask_added(&AddedQuery::IsDelegated(self.id(holder, IdChoice::Current))));
+            .for_each(|holder| self.stores.ask_feature(FeatureQuery::IsDelegated(self.id(holder, IdChoice::Current))));
     }
 
     fn id(&self, holder: usize, choice: IdChoice) -> DelegationId {
@@ -283,16 +283,16 @@ impl HolderRun {
     fn act(&mut self, holder: usize, action: &HolderAction) {
         match action.clone() {
             HolderAction::SetWriteBack(ino, write_back) => {
-                drop(self.send(holder, AddedOp::SetWriteBack { ino, write_back }))
+                drop(self.send(holder, DeferredOp::SetWriteBack { ino, write_back }))
             }
             HolderAction::Delegate { id, is_new, directory, clock_error_seconds } => {
                 self.delegate(holder, (id, is_new), directory, clock_error_seconds);
             }
             HolderAction::Reserve(id) => self.reserve(holder, id),
-            HolderAction::Return(id) => drop(self.send(holder, AddedOp::ReturnDelegation(self.id(holder, id)))),
+            HolderAction::Return(id) => drop(self.send(holder, DeferredOp::ReturnDelegation(self.id(holder, id)))),
             HolderAction::Recall { id, revokes } => {
                 let delegation = self.id(holder, id);
-                drop(self.send(HOLDERS, AddedOp::RecallDelegation { delegation, revokes }));
+                drop(self.send(HOLDERS, DeferredOp::RecallDelegation { delegation, revokes }));
             }
             HolderAction::Queue { id, directory, changes, is_last, shape } => {
                 if self.views[holder].directories.is_empty() {
@@ -326,7 +326,7 @@ impl HolderRun {
     ) {
         let (delegation, now) = (self.id(holder, id), self.stores.now());
         let time = Timestamp { seconds: now.seconds + clock_error_seconds, ..now };
-        if self.send(holder, AddedOp::Delegate { delegation, is_new, directory, time }).is_ok() {
+        if self.send(holder, DeferredOp::Delegate { delegation, is_new, directory, time }).is_ok() {
             if is_new {
                 self.views[holder] = HolderView { number: delegation.number, ..HolderView::default() };
             }
@@ -335,7 +335,7 @@ impl HolderRun {
     }
 
     fn reserve(&mut self, holder: usize, id: IdChoice) {
-        if let Ok(OpReply::Stripes(first)) = self.send(holder, AddedOp::ReserveInodes(self.id(holder, id))) {
+        if let Ok(OpReply::ReservedInodes(first)) = self.send(holder, DeferredOp::ReserveInodes(self.id(holder, id))) {
             self.views[holder].unused = first.0..first.0 + RESERVED_INODES;
         }
     }
@@ -348,7 +348,7 @@ impl HolderRun {
             steps.pop();
         }
         let at = if shape == SequenceShape::BeginsLate { ops.len() } else { 0 };
-        ops.insert(at, AddedOp::Sequence { delegation: self.id(holder, id), steps, is_last }.into());
+        ops.insert(at, DeferredOp::Sequence { delegation: self.id(holder, id), steps, is_last }.into());
         match self.stores.send(ClientId(holder as u64), MetaRequest::Batch(ops)) {
             Ok(_) if at == 0 => self.views[holder] = after,
             Err(error) if error.kind() == ErrorKind::Stale => self.views[holder].directories.clear(),

@@ -12,7 +12,7 @@ use torchfs_protocol::meta::publish::{
     ExpectedDirectory, ExpectedEntry, FilePublication, PublicationReceipt, PublishOp, PublishedContent,
 };
 use torchfs_protocol::meta::{
-    AddedOp, AttrChange, ContentChange, ExtendedOp, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
+    AttrChange, ContentChange, DeferredOp, FeatureOp, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
     MetaOp, Name, NewInode, NewKind, NodeState, OriginObject, OriginRecord, Quota, RenameMode, SetTime, Timestamp,
     XattrMode, XattrName,
 };
@@ -65,7 +65,7 @@ pub(super) fn start() -> Vec<MetaOp> {
         make(2, "b", file.clone()),
         make(4, "c", file),
         make(3, "d", NewKind::Symlink(b"../a/a".to_vec())),
-        AddedOp::CreateOrigin(origin(1)).into(),
+        DeferredOp::CreateOrigin(origin(1)).into(),
     ]
 }
 
@@ -196,19 +196,19 @@ pub(super) fn origin(number: usize) -> OriginRecord {
     OriginRecord::new(["", "s3://a", "s3://b"][number], "options")
 }
 
-fn added_op() -> impl Strategy<Value = AddedOp> {
+fn deferred_op() -> impl Strategy<Value = DeferredOp> {
     let exists = select(vec![IfExists::Fail, IfExists::Keep, IfExists::Replace, IfExists::Replace]);
     let size = prop_oneof![12 => 0u64..600, 1 => Just(5 << 30), 1 => Just(u64::MAX)];
     let object = (select(vec![1, 1, 1, 2]), size).prop_map(|(at, size)| OriginObject::new(origin(at).id(), "k", size));
     let xattr = proptest::option::of((attribute(), vec(any::<u8>(), 0..4)));
     let create = (directory(), name(), new_inode(), exists, object, xattr);
     prop_oneof![
-        1 => (0usize..3).prop_map(|number| AddedOp::CreateOrigin(origin(number))),
+        1 => (0usize..3).prop_map(|number| DeferredOp::CreateOrigin(origin(number))),
         9 => create.prop_map(|(parent, name, mut inode, if_exists, object, xattr)| {
             if name.as_bytes() != b"d" {
                 inode.kind = NewKind::File;
             }
-            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr }
+            DeferredOp::CreateLazy { parent, name, inode, if_exists, object, xattr }
         }),
     ]
 }
@@ -264,11 +264,11 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
             MetaOp::Create { parent, name, inode, if_exists, content }
         }),
         3 => (directory(), limit(400), limit(9)).prop_map(|(ino, bytes, files)| {
-            ExtendedOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/a/a".to_owned() }.into()
+            FeatureOp::SetQuota { ino, quota: Quota::new(bytes, files), path: "/a/a".to_owned() }.into()
         }),
-        6 => added_op().prop_map(MetaOp::from),
+        6 => deferred_op().prop_map(MetaOp::from),
         2 => (file(), 1u64..4).prop_map(|(ino, version)| {
-            ExtendedOp::RevertToOrigin { ino, version: Version(version) }.into()
+            FeatureOp::RevertToOrigin { ino, version: Version(version) }.into()
         }),
         8 => publication(),
         3 => (file(), directory(), name()).prop_map(|(ino, parent, name)| MetaOp::Link { ino, parent, name }),
@@ -290,7 +290,7 @@ pub(super) fn simple_op() -> impl Strategy<Value = MetaOp> {
                 (change.keep_bytes, change.holes, change.size_min) = (None, Vec::new(), 0);
             }
             if is_separation {
-                ExtendedOp::SeparateExtents { ino, version, change }.into()
+                FeatureOp::SeparateExtents { ino, version, change }.into()
             } else {
                 MetaOp::MoveExtents { ino, version, change }
             }

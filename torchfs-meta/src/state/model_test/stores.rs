@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::memory::MemoryMeta;
 use torchfs_protocol::meta::{
-    AddedOp, AddedQuery, Command, ExtendedQuery, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery,
+    Command, DeferredOp, FeatureQuery, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery,
     MetaRequest, MetaResponse, MetaStore, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp,
     WRITE_BACK_INODE,
 };
@@ -116,7 +116,7 @@ impl ComparedStores {
         let replies = ours.iter().flat_map(MetaResponse::outcomes).flatten();
         self.inodes.extend(replies.filter_map(OpReply::attr).map(|attr| attr.ino));
         // A refused sequence must leave none of its inodes behind.
-        if let Some(AddedOp::Sequence { steps, .. }) = command.op.ops().first().and_then(MetaOp::added) {
+        if let Some(DeferredOp::Sequence { steps, .. }) = command.op.ops().first().and_then(MetaOp::deferred) {
             self.inodes.extend(steps.iter().filter_map(|step| Some(step.shown.as_ref()?.ino)));
         }
         self.sent.push(command);
@@ -129,13 +129,8 @@ impl ComparedStores {
         ours
     }
 
-    pub fn ask_added(&self, query: &AddedQuery) {
-        self.ask(query.to_query().expect("encodes")).expect("answers");
-    }
-
-    fn ask_extended(&self, query: ExtendedQuery) {
-        let ask = |store: &dyn MetaStore| store.query_extended(query.clone()).now_or_never().expect("does not wait");
-        compare(ask(&self.machine), ask(&self.model), &query);
+    pub fn ask_feature(&self, query: FeatureQuery) {
+        self.ask(query.into()).expect("answers");
     }
 
     /// Sends a query for names as a client that may hold a delegation.
@@ -155,18 +150,18 @@ impl ComparedStores {
     /// Ends all delegations, so that all names can be compared.
     pub fn revoke_all(&mut self) {
         for (client, delegation, _) in delegations(self.machine.kv()).expect("reads") {
-            let revoke = MetaOp::from(AddedOp::RecallDelegation { delegation, revokes: true });
+            let revoke = MetaOp::from(DeferredOp::RecallDelegation { delegation, revokes: true });
             self.send(client, revoke.into()).expect("revokes");
         }
     }
 
     /// Compares the answers to all queries.
     pub fn all_the_same(&self) {
-        self.ask_extended(ExtendedQuery::TreeTotals(self.inodes.iter().copied().collect()));
+        drop(self.ask(FeatureQuery::TreeTotals(self.inodes.iter().copied().collect()).into()));
         for &ino in &self.inodes {
-            self.ask_extended(ExtendedQuery::QuotaRoom(ino));
-            self.ask_extended(ExtendedQuery::Quotas { after: Some(ino) });
-            self.ask_added(&AddedQuery::WriteBack(ino));
+            drop(self.ask(FeatureQuery::QuotaRoom(ino).into()));
+            drop(self.ask(FeatureQuery::Quotas { after: Some(ino) }.into()));
+            self.ask_feature(FeatureQuery::WriteBack(ino));
             for query in [MetaQuery::Attr(ino), MetaQuery::Open(ino), MetaQuery::Parent(ino), MetaQuery::ReadLink(ino)]
             {
                 drop(self.ask(query));
@@ -205,10 +200,10 @@ impl ComparedStores {
         ] {
             self.ask(query).expect("answers");
         }
-        let objects = |first: u64| AddedQuery::OriginObjects((first..first + 32).map(OriginObjectId).collect());
+        let objects = |first: u64| FeatureQuery::OriginObjects((first..first + 32).map(OriginObjectId).collect());
         let objects = (0..256).step_by(32).map(objects);
-        for query in objects.chain([AddedQuery::Origin(origin(1).id()), AddedQuery::OriginTotals]) {
-            self.ask_added(&query);
+        for query in objects.chain([FeatureQuery::Origin(origin(1).id()), FeatureQuery::OriginTotals]) {
+            self.ask_feature(query);
         }
     }
 
@@ -249,7 +244,7 @@ fn variant(value: &impl std::fmt::Debug) -> String {
 }
 
 fn op_name(op: &MetaOp) -> String {
-    op.added().map(variant).or_else(|| op.extended().map(variant)).unwrap_or_else(|| variant(op))
+    op.deferred().map(variant).or_else(|| op.feature().map(variant)).unwrap_or_else(|| variant(op))
 }
 
 /// How often each kind of request had each outcome, as in "Rename ok" and "Rename NotEmpty".
@@ -264,9 +259,9 @@ impl OutcomeCounts {
 
     /// The operations of an accepted sequence count as "queued Rename ok". Other batches do not count.
     fn count_request(&mut self, request: &MetaRequest, answer: &Result<MetaResponse>) {
-        match (request, request.ops().first().and_then(MetaOp::added)) {
+        match (request, request.ops().first().and_then(MetaOp::deferred)) {
             (MetaRequest::Single(op), _) => self.count(&op_name(op), answer),
-            (MetaRequest::Batch(ops), Some(AddedOp::Sequence { .. })) => {
+            (MetaRequest::Batch(ops), Some(DeferredOp::Sequence { .. })) => {
                 self.count("Sequence", answer);
                 for op in ops.iter().skip(1).filter(|_| answer.is_ok()) {
                     self.count(&format!("queued {}", op_name(op)), answer);

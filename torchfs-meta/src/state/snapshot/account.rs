@@ -150,7 +150,7 @@ fn bytes_by_directory(tx: &Tx<'_>) -> TxResult<BTreeMap<InodeId, u128>> {
     Ok(totals)
 }
 
-/// See [`ExtendedQuery::SnapshotUsage`](torchfs_protocol::meta::ExtendedQuery::SnapshotUsage).
+/// See [`FeatureQuery::SnapshotUsage`](torchfs_protocol::meta::FeatureQuery::SnapshotUsage).
 pub(in crate::state) fn usage(tx: &Tx<'_>, directories: &[InodeId]) -> TxResult<Vec<Option<SnapshotUsage>>> {
     if directories.len() > TOTALS_MAX {
         let message = format!("{} directories in one query; at most {TOTALS_MAX} are possible", directories.len());

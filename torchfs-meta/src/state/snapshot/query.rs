@@ -69,7 +69,7 @@ fn is_shown(tx: &Tx<'_>, record: &SnapshotRecord) -> TxResult<bool> {
     Ok(is_own || scope::shows_snapshot(tx, record.source, record.parent)?)
 }
 
-/// See [`ExtendedQuery::SnapshotSource`](torchfs_protocol::meta::ExtendedQuery::SnapshotSource).
+/// See [`FeatureQuery::SnapshotSource`](torchfs_protocol::meta::FeatureQuery::SnapshotSource).
 pub(in crate::state) fn source_of(tx: &Tx<'_>, directory: InodeId) -> TxResult<InodeId> {
     inode::directory(tx, directory)?;
     match frozen::find(tx, directory)? {

@@ -8,7 +8,7 @@ use super::{SnapshotHost, run_snapshot_work};
 use crate::kv::{Durability, Kv, KvRead};
 use crate::state::quota_test::rename;
 use crate::state::state_test::{Machine, create, name, one_stripe, stripe, time};
-use crate::state::{BlockingDelegation, apply_extended, changes, keys, model_test, orphans, query, query_extended};
+use crate::state::{BlockingDelegation, apply_from, changes, keys, model_test, orphans, query, query_feature};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -17,10 +17,10 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{
-    AddedOp, Attr, AttrChange, BuildStep, Command, ContentChange, DirEntry, ExtendedAnswer, ExtendedOp, ExtendedQuery,
-    ExtendedResponse, FROZEN_VERSION, FileKind, IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, Name, NewInode,
-    NewKind, OriginObject, OriginRecord, QueryReply, Quota, SnapshotAnswer, SnapshotInfo, SnapshotOp, SnapshotQuery,
-    SnapshotState, SnapshotTotals, XattrMode, XattrName,
+    Attr, AttrChange, BuildStep, Command, ContentChange, DeferredOp, DirEntry, FROZEN_VERSION, FeatureAnswer,
+    FeatureOp, FeatureQuery, FileKind, IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, Name,
+    NewInode, NewKind, OriginObject, OriginRecord, QueryReply, Quota, SnapshotAnswer, SnapshotInfo, SnapshotOp,
+    SnapshotQuery, SnapshotState, SnapshotTotals, XattrMode, XattrName,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result, StripeId};
 
@@ -53,7 +53,7 @@ impl Leader {
     }
 
     fn of(mut machine: Machine) -> Self {
-        machine.run(ExtendedOp::CountEntries(1).into()).expect("counts");
+        machine.run(FeatureOp::CountEntries(1).into()).expect("counts");
         let (requests, lost_steps, at_start, told) = Default::default();
         Leader(Mutex::new(LeaderState {
             machine,
@@ -80,10 +80,10 @@ impl Leader {
 
     fn begin(&mut self, source: Option<&str>, label: &str) -> Result<u64> {
         let (source, label) = (source.map(name), label.to_owned());
-        let op = ExtendedOp::Snapshot(SnapshotOp::Begin { parent: ROOT, source, label, parent_path: "/".to_owned() });
+        let op = FeatureOp::Snapshot(SnapshotOp::Begin { parent: ROOT, source, label, parent_path: "/".to_owned() });
         let command = self.machine().command(op.into());
         match self.0.get_mut().send(&command).0? {
-            ExtendedResponse::SnapshotBegun(number) => Ok(number),
+            MetaResponse::Single(OpReply::SnapshotBegun(number)) => Ok(number),
             other => panic!("{other:?}"),
         }
     }
@@ -98,8 +98,8 @@ impl Leader {
     }
 
     fn ask(&mut self, query: SnapshotQuery) -> Result<SnapshotAnswer> {
-        match query_extended(&self.machine().kv, None, &ExtendedQuery::Snapshots(query))? {
-            ExtendedAnswer::Snapshots(answer) => Ok(answer),
+        match query_feature(&self.machine().kv, None, &FeatureQuery::Snapshots(query))? {
+            FeatureAnswer::Snapshots(answer) => Ok(answer),
             other => panic!("{other:?}"),
         }
     }
@@ -117,7 +117,7 @@ impl Leader {
     }
 
     fn remove(&mut self, text: &str) {
-        let remove = ExtendedOp::Snapshot(SnapshotOp::Remove { parent: ROOT, name: name(text) });
+        let remove = FeatureOp::Snapshot(SnapshotOp::Remove { parent: ROOT, name: name(text) });
         self.machine().run(remove.into()).expect("removes");
     }
 
@@ -132,9 +132,9 @@ impl Leader {
 }
 
 impl LeaderState {
-    fn send(&mut self, command: &Command) -> (Result<ExtendedResponse>, usize) {
+    fn send(&mut self, command: &Command) -> (Result<MetaResponse>, usize) {
         let kv = &self.machine.kv;
-        let (batch, answer) = apply_extended(kv, time(self.machine.now).into(), None, command).expect("is sound");
+        let (batch, answer) = apply_from(kv, time(self.machine.now).into(), (None, None), command).expect("is sound");
         let told = changes(&batch).len();
         kv.write(batch, Durability::Process).expect("writes");
         (answer, told)
@@ -160,11 +160,11 @@ impl SnapshotHost for Leader {
         state.serve_clients(state.requests_per_step);
         let command = state.machine.command(op.clone());
         let (answer, told) = state.send(&command);
-        match op.extended() {
-            Some(ExtendedOp::Snapshot(SnapshotOp::Build { step: BuildStep::Start, .. })) => {
+        match op.feature() {
+            Some(FeatureOp::Snapshot(SnapshotOp::Build { step: BuildStep::Start, .. })) => {
                 state.at_start = state.machine.tree(ROOT);
             }
-            Some(ExtendedOp::Snapshot(
+            Some(FeatureOp::Snapshot(
                 SnapshotOp::Build { step: BuildStep::Copy(_), .. } | SnapshotOp::Clean | SnapshotOp::Clear(_),
             )) => {
                 state.told.push(told);
@@ -353,14 +353,14 @@ fn a_leader_may_fail_at_each_step() {
 fn a_limit_counts_each_file_of_a_source_once_and_ends_a_loop_of_snapshots() {
     let mut leader = Leader::new();
     let team = leader.machine().directory(ROOT, "team");
-    let limit = ExtendedOp::SetSnapshotQuota { ino: team, bytes: Some(1200), path: "/team".to_owned() };
+    let limit = FeatureOp::SetSnapshotQuota { ino: team, bytes: Some(1200), path: "/team".to_owned() };
     leader.machine().run(limit.into()).expect("sets");
     leader.machine().limit(team, None, None).expect("leaves the limit on snapshots");
     let ino = leader.machine().made(create(team, "dataset", Some(one_stripe(1, 0, 1000))));
     leader.machine().made(MetaOp::Link { ino, parent: team, name: name("link") });
     let used = |leader: &mut Leader| {
-        let answer = query_extended(&leader.machine().kv, None, &ExtendedQuery::SnapshotUsage(vec![team, ROOT]));
-        let Ok(ExtendedAnswer::SnapshotUsage(usage)) = answer else { panic!("{answer:?}") };
+        let answer = query_feature(&leader.machine().kv, None, &FeatureQuery::SnapshotUsage(vec![team, ROOT]));
+        let Ok(FeatureAnswer::SnapshotUsage(usage)) = answer else { panic!("{answer:?}") };
         usage.into_iter().map(|usage| usage.expect("is visible").bytes).collect::<Vec<_>>()
     };
     // The team's snapshots share their frozen files with this one, and must not get them for free.
@@ -441,8 +441,8 @@ fn no_operation_changes_a_snapshot_and_it_counts_in_no_quota() {
         MetaOp::SetXattr { ino, name: xattr, value: Vec::new(), mode: XattrMode::Either },
         MetaOp::SetProfile { ino: root, profile: None },
         MetaOp::SetRetention { ino: root, retention: None },
-        AddedOp::SetWriteBack { ino: root, write_back: Some(true) }.into(),
-        ExtendedOp::SetQuota { ino: root, quota: Quota::new(Some(1), None), path: String::new() }.into(),
+        DeferredOp::SetWriteBack { ino: root, write_back: Some(true) }.into(),
+        FeatureOp::SetQuota { ino: root, quota: Quota::new(Some(1), None), path: String::new() }.into(),
     ] {
         assert_eq!(machine.run(op.clone()).map_err(|error| error.kind()), Err(ErrorKind::ReadOnly), "{op:?}");
     }
@@ -478,9 +478,9 @@ fn requests_that_cannot_work_name_the_cause() {
     let lazy = leader.begin(Some("data"), "v3").expect("queues");
     let origin = OriginRecord::new("s3://bucket", "");
     let (object, inode) = (OriginObject::new(origin.id(), "a", 1), crate::state::state_test::file());
-    leader.machine().run(AddedOp::CreateOrigin(origin).into()).expect("creates");
+    leader.machine().run(DeferredOp::CreateOrigin(origin).into()).expect("creates");
     let create =
-        AddedOp::CreateLazy { parent: data, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
+        DeferredOp::CreateLazy { parent: data, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
     leader.machine().made(create.into());
     leader.work();
     assert!(leader.progress(lazy).expect_err("fails").to_string().contains("import --fill"));
@@ -493,9 +493,9 @@ fn a_lazy_file_is_found_also_if_another_directory_is_charged_for_it() {
     let machine = leader.machine();
     let (data, origin) = (machine.directory(ROOT, "data"), OriginRecord::new("s3://bucket", ""));
     let (object, inode) = (OriginObject::new(origin.id(), "a", 1), crate::state::state_test::file());
-    machine.run(AddedOp::CreateOrigin(origin).into()).expect("creates");
+    machine.run(DeferredOp::CreateOrigin(origin).into()).expect("creates");
     let create =
-        AddedOp::CreateLazy { parent: ROOT, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
+        DeferredOp::CreateLazy { parent: ROOT, name: name("a"), inode, if_exists: IfExists::Fail, object, xattr: None };
     let ino = machine.made(create.into());
     machine.made(MetaOp::Link { ino, parent: data, name: name("a") });
     assert!(leader.take(Some("data"), "v1").expect_err("fails").to_string().contains("import --fill"));

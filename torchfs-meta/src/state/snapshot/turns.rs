@@ -13,7 +13,7 @@ use crate::state::tx::{Tx, TxResult};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_protocol::meta::{BuildStep, ExtendedOp, SnapshotOp};
+use torchfs_protocol::meta::{BuildStep, FeatureOp, SnapshotOp};
 use torchfs_protocol::security::TokenId;
 use torchfs_protocol::{ErrorKind, Result};
 use tracing::warn;
@@ -69,7 +69,7 @@ impl SnapshotWorker {
                     })
                 }
                 SnapshotTurn::Clean(op) => {
-                    host.propose(ExtendedOp::Snapshot(op).into()).await.map(|()| StepOutcome::Advanced)
+                    host.propose(FeatureOp::Snapshot(op).into()).await.map(|()| StepOutcome::Advanced)
                 }
             };
             round = round.max(Some(match outcome {

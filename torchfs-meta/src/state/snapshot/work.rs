@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::holder_waits::blocking_holder;
-use torchfs_protocol::meta::{BuildStep, DelegationId, ExtendedOp, MetaOp, SnapshotOp};
+use torchfs_protocol::meta::{BuildStep, DelegationId, FeatureOp, MetaOp, SnapshotOp};
 use torchfs_protocol::text::printable;
 use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 
@@ -62,7 +62,7 @@ pub(super) enum StepOutcome {
 }
 
 pub(super) fn build_op(number: u64, record: &SnapshotRecord, step: BuildStep) -> MetaOp {
-    ExtendedOp::Snapshot(SnapshotOp::Build { number, attempt: record.attempt, step }).into()
+    FeatureOp::Snapshot(SnapshotOp::Build { number, attempt: record.attempt, step }).into()
 }
 
 pub(super) struct BuildJob {

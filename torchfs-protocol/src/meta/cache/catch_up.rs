@@ -4,7 +4,7 @@
 use super::MetaCache;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ClientId;
-use crate::meta::{ExtendedAnswer, ExtendedQuery, WatchAnswer};
+use crate::meta::{FeatureAnswer, FeatureQuery, WatchAnswer};
 
 /// Maximum number of answers in one catch-up. The whole feed fits into eight.
 const ANSWERS_MAX: usize = 16;
@@ -42,8 +42,8 @@ impl MetaCache {
 
     /// The changes after `seen`, and a number that no acknowledged change exceeds.
     async fn ask_changes(&self, client: ClientId, seen: Option<u64>) -> Result<(WatchAnswer, u64)> {
-        match self.store.query_extended(ExtendedQuery::Changes { client, seen }).await? {
-            ExtendedAnswer::Changes { answer, last } => Ok((answer, last)),
+        match self.store.query_feature(FeatureQuery::Changes { client, seen }).await? {
+            FeatureAnswer::Changes { answer, last } => Ok((answer, last)),
             _ => Err(Error::new(ErrorKind::Protocol, "metadata sent a response of the wrong kind")),
         }
     }

@@ -19,8 +19,8 @@ mod listed;
 mod updates;
 
 use super::{
-    Attr, ChangeObserver, ChangedObject, Command, ExtendedResponse, LeaseRequest, MetaQuery, MetaRequest, MetaStore,
-    Name, QueryReply, RequestChanges, Watch, WatchAnswer, query_as,
+    Attr, ChangeObserver, ChangedObject, Command, LeaseRequest, MetaQuery, MetaRequest, MetaResponse, MetaStore, Name,
+    OpReply, QueryReply, RequestChanges, Watch, WatchAnswer, query_as,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClientId, InodeId};
@@ -231,12 +231,12 @@ struct SentRequest<'a> {
 }
 
 impl SentRequest<'_> {
-    fn answered(mut self, answer: &Result<ExtendedResponse>) {
+    fn answered(mut self, answer: &Result<MetaResponse>) {
         self.is_answered = answer.as_ref().map_or_else(Error::is_refusal, |_| true);
         match answer {
-            Ok(ExtendedResponse::Base(response)) => self.cache.state().answers.done(self.at, &self.op, response),
             // The operation has changed nothing that is cached.
-            Ok(ExtendedResponse::ReservedInodes(_) | ExtendedResponse::SnapshotBegun(_)) => {}
+            Ok(MetaResponse::Single(OpReply::ReservedInodes(_) | OpReply::SnapshotBegun(_))) => {}
+            Ok(response) => self.cache.state().answers.done(self.at, &self.op, response),
             // Another client has created or removed the name, and this client does not know it yet.
             Err(error) if matches!(error.kind(), ErrorKind::Exists | ErrorKind::NotFound) => {
                 self.cache.state().answers.forget(&self.op.touches());
@@ -379,10 +379,10 @@ impl MetaCache {
     }
 
     /// [`MetaStore::apply`].
-    pub async fn apply(&self, command: Command) -> Result<ExtendedResponse> {
+    pub async fn apply(&self, command: Command) -> Result<MetaResponse> {
         let (op, request, at) = (command.op.clone(), command.request.sequence, self.state().answers.now());
         let sent = SentRequest { cache: self, op, request, at, is_answered: false };
-        let answer = self.store.apply_extended(command).await;
+        let answer = self.store.apply(command).await;
         sent.answered(&answer);
         answer
     }

@@ -76,8 +76,8 @@ impl CacheUpdates {
                 self.removed.extend(other);
             }
             (_, OpReply::Attr(attr)) => self.attr(attr),
-            // An extended operation may have created each name that it mentions.
-            (MetaOp::NestedBatch(_), _) => {
+            // The operation of a feature may have created each name that it mentions.
+            (MetaOp::Feature(_), _) => {
                 for touched in op.touches() {
                     if let ChangedObject::Name(parent, name) = touched {
                         self.names.push((parent, name));
@@ -105,7 +105,7 @@ impl CacheUpdates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::{AddedOp, IfExists, NewInode, NewKind, OriginId, OriginObject};
+    use crate::meta::{DeferredOp, IfExists, NewInode, NewKind, OriginId, OriginObject};
 
     /// Otherwise a client that knows all names of the directory would not find its own file.
     #[test]
@@ -114,7 +114,7 @@ mod tests {
         let inode = NewInode { kind: NewKind::File, mode: 0o644, uid: 0, gid: 0, mtime: None };
         let (if_exists, object) = (IfExists::Fail, OriginObject::new(OriginId(1), "a", 1));
         let op =
-            MetaOp::from(AddedOp::CreateLazy { parent, name: name.clone(), inode, if_exists, object, xattr: None });
+            MetaOp::from(DeferredOp::CreateLazy { parent, name: name.clone(), inode, if_exists, object, xattr: None });
         assert_eq!(CacheUpdates::by(&op.into(), &OpReply::Done.into()).names, [(parent, name)]);
     }
 }

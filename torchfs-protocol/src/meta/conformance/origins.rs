@@ -4,7 +4,8 @@ use super::{Case, ROOT, inode, lay, name, refused};
 use crate::error::ErrorKind;
 use crate::layout::Extent;
 use crate::meta::{
-    AddedOp, ContentChange, IfExists, MetaOp, NewKind, OriginId, OriginObject, OriginObjectId, OriginRecord, XattrName,
+    ContentChange, DeferredOp, IfExists, MetaOp, NewKind, OriginId, OriginObject, OriginObjectId, OriginRecord,
+    XattrName,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ fn tag() -> XattrName {
 fn create(text: &str, object: &OriginObject) -> MetaOp {
     let (inode, if_exists) = (inode(NewKind::File), IfExists::Replace);
     let xattr = Some((tag(), object.key.clone().into_bytes()));
-    AddedOp::CreateLazy { parent: ROOT, name: name(text), inode, if_exists, object: object.clone(), xattr }.into()
+    DeferredOp::CreateLazy { parent: ROOT, name: name(text), inode, if_exists, object: object.clone(), xattr }.into()
 }
 
 impl Case {

@@ -21,7 +21,7 @@ use super::maintenance::MaintenanceOp;
 use super::moves::StripeSafety;
 use super::publish::PublishOp;
 use super::{
-    AddedOp, Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, ExtendedAnswer, ExtendedOp, ExtendedQuery,
+    Allocate, Allocation, Attr, ChangeFeed, ChangedObject, Command, DeferredOp, FeatureAnswer, FeatureOp, FeatureQuery,
     FileKind, FileLocks, Heartbeat, HeartbeatReply, InternalOp, Leases, MetaOp, MetaQuery, MetaRequest, MetaResponse,
     MetaStore, Name, NewKind, NodeRecord, OpReply, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply,
     Quota, RecallWaits, RepairStatus, RequestChanges, SequenceStep, Timestamp, WRITE_BACK_INODE, Watch, WatchAnswer,
@@ -103,7 +103,7 @@ impl MemoryMeta {
         let (mut what, before) = (model.involved(&command.op), model.notices());
         let answer = model.apply(command);
         what.extend(model.involved(&command.op));
-        if command.op.ops().iter().any(|op| matches!(op.added(), Some(AddedOp::SetWriteBack { .. }))) {
+        if command.op.ops().iter().any(|op| matches!(op.deferred(), Some(DeferredOp::SetWriteBack { .. }))) {
             what.insert(ChangedObject::Inode(WRITE_BACK_INODE));
         }
         what.extend(before.difference(&model.notices()).map(|(notice, ..)| ChangedObject::Inode(*notice)));
@@ -131,8 +131,11 @@ impl MemoryMeta {
     /// # Errors
     /// The error of the query.
     pub fn query_now(&self, query: &MetaQuery) -> Result<QueryReply> {
-        let (client, query) = query.holder().map_or((None, query.clone()), |(client, query)| (Some(client), query));
-        self.model().query(client, &query)
+        if let Some(FeatureQuery::Changes { client, seen }) = query.feature() {
+            let last = self.feed.last_change();
+            return Ok(FeatureAnswer::Changes { answer: self.feed.since(*seen).for_client(*client), last }.into());
+        }
+        self.model().query(None, query)
     }
 
     fn model(&self) -> MutexGuard<'_, NamespaceModel> {
@@ -155,17 +158,8 @@ impl MetaStore for MemoryMeta {
     }
 
     async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
-        let recall = || self.recall_others(query.holder().map(|(client, _)| client));
+        let recall = || self.recall_others(query.sender());
         self.recalls.repeat(|| self.query_now(&query), recall).await
-    }
-
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer> {
-        if let ExtendedQuery::Changes { client, seen } = query {
-            let last = self.feed.last_change();
-            return Ok(ExtendedAnswer::Changes { answer: self.feed.since(seen).for_client(client), last });
-        }
-        let client = if let ExtendedQuery::Names { holder, .. } = query { Some(holder) } else { None };
-        self.recalls.repeat(|| self.model().answer(&query), || self.recall_others(client)).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
@@ -334,7 +328,7 @@ impl NamespaceModel {
             }
         }
         // A sequence never waits. The answer to another request that must wait is not stored.
-        if !matches!(command.op.ops().first().and_then(MetaOp::added), Some(AddedOp::Sequence { .. })) {
+        if !matches!(command.op.ops().first().and_then(MetaOp::deferred), Some(DeferredOp::Sequence { .. })) {
             for object in self.involved(&command.op) {
                 let (ChangedObject::Inode(ino) | ChangedObject::Name(ino, _)) = object;
                 self.check_free(Some(client), ino)?;
@@ -355,48 +349,24 @@ impl NamespaceModel {
         MetaOp::check_count(request.ops())?;
         match request {
             MetaRequest::Single(op) => self.run_within_quotas(op).map(MetaResponse::Single),
-            MetaRequest::Batch(ops) => match ops.first().and_then(MetaOp::extended) {
-                Some(ExtendedOp::Publish(PublishOp::Transaction { without_settings, expected })) => {
+            MetaRequest::Batch(ops) => match ops.first().and_then(MetaOp::feature) {
+                Some(FeatureOp::Publish(PublishOp::Transaction { without_settings, expected })) => {
                     self.within_quotas(|model| model.run_transaction(*without_settings, &ops[1..], expected))
                 }
-                Some(ExtendedOp::Added(AddedOp::Sequence { delegation, steps, is_last })) => {
+                Some(FeatureOp::Deferred(DeferredOp::Sequence { delegation, steps, is_last })) => {
                     self.run_sequence((*delegation, *is_last), &ops[1..], steps)
                 }
-                _ => Ok(MetaResponse::Batch(ops.iter().map(|op| self.run_within_quotas(op)).collect())),
+                _ => Ok(MetaResponse::Batch(
+                    ops.iter().map(|op| self.run_within_quotas(op).map(OpReply::into_short)).collect(),
+                )),
             },
         }
     }
 
     fn run(&mut self, op: &MetaOp) -> Result<OpReply> {
         match op {
-            MetaOp::NestedBatch(_) => match op.extended() {
-                Some(ExtendedOp::Added(op)) => self.run_added(op),
-                Some(ExtendedOp::Publish(op)) => self.run_publish(op),
-                Some(ExtendedOp::RevertToOrigin { ino, version }) => {
-                    self.revert_to_origin(*ino, *version).map(OpReply::Attr)
-                }
-                Some(ExtendedOp::SeparateExtents { ino, version, change }) => {
-                    self.move_extents(*ino, *version, change, StripeSafety::check_separation_to).map(done)
-                }
-                Some(ExtendedOp::SetQuota { ino, quota, .. }) => self.set_quota(*ino, *quota).map(done),
-                // The model counts on request.
-                Some(ExtendedOp::CountEntries(_)) => Ok(OpReply::Done),
-                Some(
-                    ExtendedOp::Snapshot(_)
-                    | ExtendedOp::SetSnapshotQuota { .. }
-                    | ExtendedOp::CreateToken(..)
-                    | ExtendedOp::RecoverScope(..),
-                ) => fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name"),
-                // Without the note, each user of a stripe gets a copy of its own.
-                Some(ExtendedOp::Maintenance(MaintenanceOp::NoteCopy { .. })) => Ok(OpReply::Done),
-                Some(ExtendedOp::Maintenance(_)) => fail(ErrorKind::Unsupported, "metadata in memory repairs nothing"),
-                // Only tokens with a scope have allocations.
-                Some(ExtendedOp::Allocation(_) | ExtendedOp::RecordFileHashes(..)) => Ok(OpReply::Done),
-                // Only snapshots look at them.
-                Some(ExtendedOp::HoldAppends { .. }) => Ok(OpReply::Done),
-                Some(ExtendedOp::AbandonDelegation(id)) => self.run_added(&AddedOp::ReturnDelegation(*id)),
-                None => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
-            },
+            MetaOp::Feature(op) => self.run_feature(op),
+            MetaOp::NestedBatch => fail(ErrorKind::InvalidInput, "a batch inside a batch"),
             MetaOp::Create { parent, name, inode, if_exists, content } => {
                 let attr = self.create(*parent, name, inode, *if_exists, content.as_ref())?;
                 self.named_reply(*parent, attr)
@@ -459,28 +429,58 @@ impl NamespaceModel {
         }
     }
 
-    fn run_added(&mut self, op: &AddedOp) -> Result<OpReply> {
+    fn run_feature(&mut self, op: &FeatureOp) -> Result<OpReply> {
         match op {
-            AddedOp::CreateOrigin(origin) => self.create_origin(origin).map(done),
-            AddedOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
+            FeatureOp::Deferred(op) => self.run_deferred(op),
+            FeatureOp::Publish(op) => self.run_publish(op),
+            FeatureOp::RevertToOrigin { ino, version } => self.revert_to_origin(*ino, *version).map(OpReply::Attr),
+            FeatureOp::SeparateExtents { ino, version, change } => {
+                self.move_extents(*ino, *version, change, StripeSafety::check_separation_to).map(done)
+            }
+            FeatureOp::SetQuota { ino, quota, .. } => self.set_quota(*ino, *quota).map(done),
+            // The model counts on request.
+            FeatureOp::CountEntries(_) => Ok(OpReply::Done),
+            FeatureOp::Snapshot(_)
+            | FeatureOp::SetSnapshotQuota { .. }
+            | FeatureOp::CreateToken(..)
+            | FeatureOp::RecoverScope(..) => {
+                fail(ErrorKind::Unsupported, "metadata in memory has no snapshots, and no tokens with a name")
+            }
+            // Without the note, each user of a stripe gets a copy of its own.
+            FeatureOp::Maintenance(MaintenanceOp::NoteCopy { .. }) => Ok(OpReply::Done),
+            FeatureOp::Maintenance(_) => fail(ErrorKind::Unsupported, "metadata in memory repairs nothing"),
+            // Only tokens with a scope have allocations.
+            FeatureOp::Allocation(_) | FeatureOp::RecordFileHashes(..) => Ok(OpReply::Done),
+            // Only snapshots look at them.
+            FeatureOp::HoldAppends { .. } => Ok(OpReply::Done),
+            FeatureOp::AbandonDelegation(id) => self.run_deferred(&DeferredOp::ReturnDelegation(*id)),
+        }
+    }
+
+    fn run_deferred(&mut self, op: &DeferredOp) -> Result<OpReply> {
+        match op {
+            DeferredOp::CreateOrigin(origin) => self.create_origin(origin).map(done),
+            DeferredOp::CreateLazy { parent, name, inode, if_exists, object, xattr } => {
                 let attr = self.create_lazy((*parent, name), inode, *if_exists, object, xattr.as_ref())?;
                 self.named_reply(*parent, attr)
             }
-            AddedOp::SetWriteBack { ino, write_back } => self.set_write_back(*ino, *write_back).map(done),
-            AddedOp::Delegate { delegation, is_new, directory, time } => {
+            DeferredOp::SetWriteBack { ino, write_back } => self.set_write_back(*ino, *write_back).map(done),
+            DeferredOp::Delegate { delegation, is_new, directory, time } => {
                 self.delegate((*delegation, *is_new), *directory, *time).map(OpReply::Attr)
             }
-            AddedOp::ReserveInodes(id) => self.reserve_inodes(*id).map(|first| OpReply::Stripes(StripeId(first))),
-            AddedOp::ReturnDelegation(id) => {
+            DeferredOp::ReserveInodes(id) => {
+                self.reserve_inodes(*id).map(|first| OpReply::ReservedInodes(InodeId(first)))
+            }
+            DeferredOp::ReturnDelegation(id) => {
                 self.return_delegation(*id);
                 Ok(OpReply::Done)
             }
-            AddedOp::RecallDelegation { delegation, revokes } => {
+            DeferredOp::RecallDelegation { delegation, revokes } => {
                 self.recall(|_, id| id == *delegation);
                 self.delegations.retain(|_, held| !*revokes || held.id != *delegation);
                 Ok(OpReply::Done)
             }
-            AddedOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must begin a batch"),
+            DeferredOp::Sequence { .. } => fail(ErrorKind::InvalidInput, "a sequence must begin a batch"),
         }
     }
 
@@ -556,10 +556,8 @@ impl NamespaceModel {
 
     /// Answers a query of `client`, which is known if it may hold a delegation.
     fn query(&self, client: Option<ClientId>, query: &MetaQuery) -> Result<QueryReply> {
-        if let Some(query) = ExtendedQuery::of_base(query) {
-            return self.answer(&query)?.into_base();
-        }
         match query {
+            MetaQuery::Feature(query) => self.answer(query).map(QueryReply::from),
             MetaQuery::Lookup { parent, name } => {
                 self.check_free(client, *parent)?;
                 let ino = self.existing(*parent, name)?;

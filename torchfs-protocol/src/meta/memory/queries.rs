@@ -1,4 +1,4 @@
-//! The extended queries. The model has no snapshots, scopes, backups or leader, and its answers say so.
+//! The queries of features. The model has no snapshots, scopes, backups or leader, and its answers say so.
 
 use super::{NamespaceModel, fail};
 use crate::error::{ErrorKind, Result};
@@ -11,54 +11,52 @@ use crate::meta::maintenance::{
 use crate::meta::moves::StripeFate;
 use crate::meta::publish::is_staging_name;
 use crate::meta::{
-    ExtendedAnswer, ExtendedQuery, FORMAT_LEVEL, FileKind, InodeXattrs, NodeState, SnapshotAnswer, SnapshotQuery,
+    FORMAT_LEVEL, FeatureAnswer, FeatureQuery, FileKind, InodeXattrs, NodeState, SnapshotAnswer, SnapshotQuery,
     SnapshotTotals, SnapshotUsage, WriteRoom,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 impl NamespaceModel {
-    pub(super) fn answer(&self, query: &ExtendedQuery) -> Result<ExtendedAnswer> {
+    pub(super) fn answer(&self, query: &FeatureQuery) -> Result<FeatureAnswer> {
         Ok(match query {
-            ExtendedQuery::Origin(id) => ExtendedAnswer::Origin(self.origin(*id)?.clone()),
-            ExtendedQuery::OriginObjects(ids) => ExtendedAnswer::OriginObjects(self.origin_objects(ids)),
-            ExtendedQuery::OriginTotals => ExtendedAnswer::OriginTotals(self.origin_totals()),
-            ExtendedQuery::WriteBack(ino) => ExtendedAnswer::WriteBack(self.write_back(*ino)),
-            ExtendedQuery::Holders => ExtendedAnswer::Holders(self.holders()),
-            ExtendedQuery::IsDelegated(id) => {
-                ExtendedAnswer::IsDelegated(self.delegations.values().any(|held| held.id == *id))
+            FeatureQuery::Origin(id) => FeatureAnswer::Origin(self.origin(*id)?.clone()),
+            FeatureQuery::OriginObjects(ids) => FeatureAnswer::OriginObjects(self.origin_objects(ids)),
+            FeatureQuery::OriginTotals => FeatureAnswer::OriginTotals(self.origin_totals()),
+            FeatureQuery::WriteBack(ino) => FeatureAnswer::WriteBack(self.write_back(*ino)),
+            FeatureQuery::Holders => FeatureAnswer::Holders(self.holders()),
+            FeatureQuery::IsDelegated(id) => {
+                FeatureAnswer::IsDelegated(self.delegations.values().any(|held| held.id == *id))
             }
-            ExtendedQuery::Names { query, .. } if !query.reads_names() => {
+            FeatureQuery::Names { query, .. } if !query.reads_names() => {
                 return fail(ErrorKind::InvalidInput, "a holder's query must be a lookup, a listing or a path");
             }
-            ExtendedQuery::Names { holder, query } => ExtendedAnswer::Names(self.query(Some(*holder), query)?),
-            ExtendedQuery::TreeTotals(directories) => ExtendedAnswer::TreeTotals(self.exact_totals(directories)?),
-            ExtendedQuery::QuotaRoom(ino) => ExtendedAnswer::QuotaRoom(self.quota_room(*ino)?),
-            ExtendedQuery::Quotas { after } => ExtendedAnswer::Quotas(self.list_quotas(*after)?),
-            ExtendedQuery::WriteRoom { ino, .. } => {
-                ExtendedAnswer::WriteRoom(WriteRoom { quota: self.quota_room(*ino)?.bytes, ..WriteRoom::default() })
+            FeatureQuery::Names { holder, query } => FeatureAnswer::Names(self.query(Some(*holder), query)?),
+            FeatureQuery::TreeTotals(directories) => FeatureAnswer::TreeTotals(self.exact_totals(directories)?),
+            FeatureQuery::QuotaRoom(ino) => FeatureAnswer::QuotaRoom(self.quota_room(*ino)?),
+            FeatureQuery::Quotas { after } => FeatureAnswer::Quotas(self.list_quotas(*after)?),
+            FeatureQuery::WriteRoom { ino, .. } => {
+                FeatureAnswer::WriteRoom(WriteRoom { quota: self.quota_room(*ino)?.bytes, ..WriteRoom::default() })
             }
-            ExtendedQuery::Snapshots(query) => ExtendedAnswer::Snapshots(self.answer_snapshots(query)?),
-            ExtendedQuery::SnapshotSource(directory) => return self.in_no_snapshot(*directory),
-            ExtendedQuery::SnapshotUsage(directories) => {
-                ExtendedAnswer::SnapshotUsage(vec![Some(SnapshotUsage::default()); directories.len()])
+            FeatureQuery::Snapshots(query) => FeatureAnswer::Snapshots(self.answer_snapshots(query)?),
+            FeatureQuery::SnapshotSource(directory) => return self.in_no_snapshot(*directory),
+            FeatureQuery::SnapshotUsage(directories) => {
+                FeatureAnswer::SnapshotUsage(vec![Some(SnapshotUsage::default()); directories.len()])
             }
-            ExtendedQuery::TokenDescriptions => ExtendedAnswer::TokenDescriptions(Vec::new()),
-            ExtendedQuery::ScopeDirectories => ExtendedAnswer::ScopeDirectories(Vec::new()),
-            ExtendedQuery::UnhashedStripes => ExtendedAnswer::UnhashedStripes(Some(self.unhashed_stripes())),
-            ExtendedQuery::FileDirectory(file) => ExtendedAnswer::FileDirectory(self.directory_of(*file)),
-            ExtendedQuery::FormatLevel => ExtendedAnswer::FormatLevel(FORMAT_LEVEL),
+            FeatureQuery::TokenDescriptions => FeatureAnswer::TokenDescriptions(Vec::new()),
+            FeatureQuery::ScopeDirectories => FeatureAnswer::ScopeDirectories(Vec::new()),
+            FeatureQuery::UnhashedStripes => FeatureAnswer::UnhashedStripes(Some(self.unhashed_stripes())),
+            FeatureQuery::FileDirectory(file) => FeatureAnswer::FileDirectory(self.directory_of(*file)),
+            FeatureQuery::FormatLevel => FeatureAnswer::FormatLevel(FORMAT_LEVEL),
             // The model refuses the marks of failed saves, and forgets the hashes of small files.
-            ExtendedQuery::FailedSave(_) => ExtendedAnswer::FailedSave(None),
-            ExtendedQuery::FileHashes(stripes) => {
-                ExtendedAnswer::FileHashes(vec![FileHashes::default(); stripes.len()])
+            FeatureQuery::FailedSave(_) => FeatureAnswer::FailedSave(None),
+            FeatureQuery::FileHashes(stripes) => FeatureAnswer::FileHashes(vec![FileHashes::default(); stripes.len()]),
+            FeatureQuery::Successor(ino) => FeatureAnswer::Successor(self.successor(*ino)),
+            FeatureQuery::Xattrs { inodes, prefix } => {
+                FeatureAnswer::Xattrs(inodes.iter().map(|ino| self.xattrs_with_prefix(*ino, prefix)).collect())
             }
-            ExtendedQuery::Successor(ino) => ExtendedAnswer::Successor(self.successor(*ino)),
-            ExtendedQuery::Xattrs { inodes, prefix } => {
-                ExtendedAnswer::Xattrs(inodes.iter().map(|ino| self.xattrs_with_prefix(*ino, prefix)).collect())
-            }
-            ExtendedQuery::Maintenance(query) => ExtendedAnswer::Maintenance(self.answer_maintenance(query)?),
-            ExtendedQuery::Machines => return no_machines(),
-            ExtendedQuery::Changes { .. } => unreachable!("the store answers it from its feed"),
+            FeatureQuery::Maintenance(query) => FeatureAnswer::Maintenance(self.answer_maintenance(query)?),
+            FeatureQuery::Machines => return no_machines(),
+            FeatureQuery::Changes { .. } => unreachable!("the store answers it from its feed"),
         })
     }
 

@@ -5,7 +5,7 @@
 
 use super::{MetaClient, MetaMessage, RetriableRequest, SendHistory, apply_reply_in};
 use crate::error::{Error, ErrorKind};
-use crate::meta::{Command, ExtendedResponse, MetaOp, MetaRequest, MetaResponse};
+use crate::meta::{Command, MetaOp, MetaRequest, MetaResponse};
 use crate::settings::{CHANGE_REPEATED_MAX, META_DEADLINE};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -37,7 +37,7 @@ impl MetaClient {
             let history = &SendHistory::default();
             let ask = RetriableRequest { make, take: apply_reply_in, patience: META_DEADLINE, history };
             let is_fenced = match self.ask(ask).await {
-                Ok(ExtendedResponse::Base(MetaResponse::Batch(replies))) => replies.is_empty(),
+                Ok(MetaResponse::Batch(replies)) => replies.is_empty(),
                 _ => false,
             };
 

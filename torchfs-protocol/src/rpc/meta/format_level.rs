@@ -8,7 +8,7 @@ use super::{
     query_reply_in,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::{FORMAT_LEVEL_0_7, MetaQuery, check_format_level};
+use crate::meta::{FORMAT_LEVEL_MIN, MetaQuery, check_format_level};
 use crate::rpc::extended::{ExtendedRpcRequest, ExtendedRpcResponse, MetaMessage, MetaReply};
 use crate::rpc::releases::{is_unsupported, unsupported_release};
 use crate::rpc::{MetaRpcRequest, MetaRpcResponse, mismatch};
@@ -31,7 +31,7 @@ impl MetaClient {
     /// node does not respond, the first request that depends on the level asks again.
     pub(super) async fn check_release(&self) -> Result<()> {
         let node = self.target();
-        if !self.probe_format_level(&node, PROBE_DEADLINE).await.is_ok_and(|level| level < FORMAT_LEVEL_0_7) {
+        if !self.probe_format_level(&node, PROBE_DEADLINE).await.is_ok_and(|level| level < FORMAT_LEVEL_MIN) {
             return Ok(());
         }
         match node.call(|| MetaMessage::New(ExtendedRpcRequest::Peers), PROBE_DEADLINE).await {

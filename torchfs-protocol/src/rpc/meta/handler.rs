@@ -6,9 +6,9 @@ use crate::ids::{ClientId, NodeId, NodeUuid, StripeId};
 use crate::meta::MetaStore;
 use crate::meta::maintenance::{ChangeAuthor, MaintenanceAnswer, MaintenanceQuery};
 use crate::meta::{
-    Allocate, Allocation, Command, ExtendedAnswer, ExtendedQuery, ExtendedResponse, Heartbeat, HeartbeatReply,
-    LockAction, MembersReply, MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpenFilesReport,
-    QueryReply, SnapshotQuery, Watch, WatchAnswer,
+    Allocate, Allocation, Command, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply, LockAction, MembersReply,
+    MembersRequest, MetaOp, MetaQuery, MetaRequest, MetaResponse, OpenFilesReport, QueryReply, SnapshotQuery, Watch,
+    WatchAnswer,
 };
 use crate::observe::{ANSWERED_REQUESTS, is_metadata_failure};
 use crate::rpc::authorization::{self, Authorizer, Peer};
@@ -29,26 +29,10 @@ use std::sync::Arc;
 /// also answer that another node leads.
 #[async_trait]
 pub trait MetaService: Debug + Send + Sync + 'static {
-    /// See [`MetaStore::apply`].
-    async fn apply(&self, command: Command) -> Result<MetaResponse, MetaFault>;
+    /// See [`MetaStore::apply`]. The earlier versions that the command makes remember its author.
+    async fn apply(&self, author: ChangeAuthor, command: Command) -> Result<MetaResponse, MetaFault>;
     /// See [`MetaStore::query`].
     async fn query(&self, query: MetaQuery) -> Result<QueryReply, MetaFault>;
-    /// See `MetaStore::apply_extended`.
-    #[doc(hidden)]
-    async fn apply_extended(&self, command: Command) -> Result<ExtendedResponse, MetaFault> {
-        let read = ExtendedResponse::of_base(&command.op);
-        self.apply(command).await.map(read)
-    }
-    /// [`MetaService::apply_extended`] for a sender that earlier versions remember.
-    #[doc(hidden)]
-    async fn apply_from(&self, _author: ChangeAuthor, command: Command) -> Result<ExtendedResponse, MetaFault> {
-        self.apply_extended(command).await
-    }
-    /// See `MetaStore::query_extended`.
-    #[doc(hidden)]
-    async fn query_extended(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
-        Ok(ExtendedAnswer::of_base(&query, self.query(query.to_base()?).await?)?)
-    }
     /// See [`MetaStore::allocate`].
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>, MetaFault>;
     /// See [`MetaStore::heartbeat`].
@@ -156,45 +140,45 @@ fn answer_bytes(query: &MetaQuery) -> usize {
         MetaQuery::List { .. } => LIST_BYTES_MAX,
         // A file of 1 TiB has about this many extents.
         MetaQuery::Open(_) => LIST_BYTES_MAX / 4,
-        _ => ExtendedQuery::of_base(query).map_or(0, |query| extended_answer_bytes(&query)),
+        _ => 0,
     }
 }
 
-fn extended_answer_bytes(query: &ExtendedQuery) -> usize {
+fn feature_answer_bytes(query: &FeatureQuery) -> usize {
     match query {
-        ExtendedQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
-        ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) => LIST_BYTES_MAX / 2,
-        ExtendedQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
-        ExtendedQuery::SnapshotUsage(directories) => directories.len() * size_of::<u64>() * 2,
-        ExtendedQuery::Quotas { .. }
-        | ExtendedQuery::ScopeDirectories
-        | ExtendedQuery::Machines
-        | ExtendedQuery::Maintenance(
+        FeatureQuery::Names { query: MetaQuery::List { .. }, .. } => LIST_BYTES_MAX,
+        FeatureQuery::Xattrs { .. } | FeatureQuery::FileHashes(_) => LIST_BYTES_MAX / 2,
+        FeatureQuery::TreeTotals(directories) => directories.len() * size_of::<u64>() * 4,
+        FeatureQuery::SnapshotUsage(directories) => directories.len() * size_of::<u64>() * 2,
+        FeatureQuery::Quotas { .. }
+        | FeatureQuery::ScopeDirectories
+        | FeatureQuery::Machines
+        | FeatureQuery::Maintenance(
             MaintenanceQuery::Peers
             | MaintenanceQuery::StripeCopies(_)
             | MaintenanceQuery::StripeFates(_)
             | MaintenanceQuery::Authors(_),
         )
-        | ExtendedQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_) | SnapshotQuery::Index(_))
-        | ExtendedQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
-        ExtendedQuery::Origin(_)
-        | ExtendedQuery::OriginObjects(_)
-        | ExtendedQuery::OriginTotals
-        | ExtendedQuery::UnhashedStripes
-        | ExtendedQuery::WriteBack(_)
-        | ExtendedQuery::Changes { .. }
-        | ExtendedQuery::Holders
-        | ExtendedQuery::IsDelegated(_)
-        | ExtendedQuery::QuotaRoom(_)
-        | ExtendedQuery::WriteRoom { .. }
-        | ExtendedQuery::SnapshotSource(_)
-        | ExtendedQuery::FileDirectory(_)
-        | ExtendedQuery::FormatLevel
-        | ExtendedQuery::FailedSave(_)
-        | ExtendedQuery::Successor(_)
-        | ExtendedQuery::Maintenance(_)
-        | ExtendedQuery::Snapshots(_)
-        | ExtendedQuery::Names { .. } => 0,
+        | FeatureQuery::Snapshots(SnapshotQuery::List { .. } | SnapshotQuery::Details(_) | SnapshotQuery::Index(_))
+        | FeatureQuery::TokenDescriptions => LIST_BYTES_MAX / 4,
+        FeatureQuery::Origin(_)
+        | FeatureQuery::OriginObjects(_)
+        | FeatureQuery::OriginTotals
+        | FeatureQuery::UnhashedStripes
+        | FeatureQuery::WriteBack(_)
+        | FeatureQuery::Changes { .. }
+        | FeatureQuery::Holders
+        | FeatureQuery::IsDelegated(_)
+        | FeatureQuery::QuotaRoom(_)
+        | FeatureQuery::WriteRoom { .. }
+        | FeatureQuery::SnapshotSource(_)
+        | FeatureQuery::FileDirectory(_)
+        | FeatureQuery::FormatLevel
+        | FeatureQuery::FailedSave(_)
+        | FeatureQuery::Successor(_)
+        | FeatureQuery::Maintenance(_)
+        | FeatureQuery::Snapshots(_)
+        | FeatureQuery::Names { .. } => 0,
     }
 }
 
@@ -299,7 +283,7 @@ impl RequestHandler for MetaHandler {
             MetaMessage::Base(MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query }) => {
                 answer_bytes(query)
             }
-            MetaMessage::New(ExtendedRpcRequest::Query(query)) => extended_answer_bytes(query),
+            MetaMessage::New(ExtendedRpcRequest::Query(query)) => feature_answer_bytes(query),
             MetaMessage::Base(_) | MetaMessage::New(ExtendedRpcRequest::Apply { .. } | ExtendedRpcRequest::Join(_)) => {
                 0
             }
@@ -349,35 +333,38 @@ impl MetaHandler {
         Ok(self.groups.answer(request)?)
     }
 
-    async fn query(&self, query: ExtendedQuery) -> Result<ExtendedAnswer, MetaFault> {
+    async fn query(&self, query: FeatureQuery) -> Result<FeatureAnswer, MetaFault> {
         let requests = &*ANSWERED_REQUESTS;
         match query {
-            ExtendedQuery::Maintenance(MaintenanceQuery::Peers) => {
+            FeatureQuery::Maintenance(MaintenanceQuery::Peers) => {
                 self.meta.confirm_leadership().await?;
-                Ok(ExtendedAnswer::Maintenance(MaintenanceAnswer::Peers(self.entry.loads(self.peer.scoped_token()))))
+                Ok(FeatureAnswer::Maintenance(MaintenanceAnswer::Peers(self.entry.loads(self.peer.scoped_token()))))
             }
             // Like heartbeats, these are no reads in the metrics.
-            ExtendedQuery::Maintenance(MaintenanceQuery::Report(usage)) => {
+            FeatureQuery::Maintenance(MaintenanceQuery::Report(usage)) => {
                 self.entry.note_usage(usage);
-                self.meta.query_extended(query).await
+                self.ask_service(query).await
             }
-            ExtendedQuery::Maintenance(
+            FeatureQuery::Maintenance(
                 MaintenanceQuery::NodeOrders(_)
                 | MaintenanceQuery::Uncommitted(_)
                 | MaintenanceQuery::Revocations { .. },
-            ) => self.meta.query_extended(query).await,
-            query => requests.watch(&requests.metadata_reads, self.meta.query_extended(query), is_failure).await,
+            ) => self.ask_service(query).await,
+            query => requests.watch(&requests.metadata_reads, self.ask_service(query), is_failure).await,
         }
     }
 
-    async fn apply(&self, mut command: Command) -> Result<ExtendedResponse, MetaFault> {
+    async fn ask_service(&self, query: FeatureQuery) -> Result<FeatureAnswer, MetaFault> {
+        Ok(self.meta.query(query.into()).await?.into_feature()?)
+    }
+
+    async fn apply(&self, mut command: Command) -> Result<MetaResponse, MetaFault> {
         for op in command.op.ops_mut() {
-            op.set_snapshot_maker(self.peer.token(), || self.meta.format_level());
+            op.set_snapshot_maker(self.peer.token());
         }
         let (client, requests) = (command.request.client, &*ANSWERED_REQUESTS);
-        let answer = requests
-            .watch(&requests.metadata_writes, self.meta.apply_from(self.entry.author(), command), is_failure)
-            .await;
+        let answer =
+            requests.watch(&requests.metadata_writes, self.meta.apply(self.entry.author(), command), is_failure).await;
         self.meta.identify_client(client, &|| self.entry.client());
         answer
     }

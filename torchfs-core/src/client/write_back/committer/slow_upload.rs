@@ -5,7 +5,7 @@
 
 use crate::client::write_back::ChangeQueue;
 use crate::error::{Error, ErrorKind};
-use crate::meta::AddedOp;
+use crate::meta::DeferredOp;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -25,7 +25,7 @@ impl ChangeQueue {
             }
             // After a failed attempt, bytes that reach only some of the nodes are no progress.
             if self.patience.storage_outage().is_none() && self.stripes.has_moved_bytes_within(CHECK_INTERVAL).await {
-                let empty = AddedOp::Sequence { delegation, steps: Vec::new(), is_last: false };
+                let empty = DeferredOp::Sequence { delegation, steps: Vec::new(), is_last: false };
                 // The next check finds the cause of a failure.
                 drop(self.session.batch(vec![empty.into()]).await);
             }

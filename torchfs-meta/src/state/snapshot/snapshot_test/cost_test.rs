@@ -40,7 +40,7 @@ impl SnapshotHost for CountingLeader {
 
     async fn propose(&self, op: MetaOp) -> Result<()> {
         let command = self.0.lock().command(op);
-        let (batch, answer) = apply_extended(&*self.present_view()?, time(100).into(), None, &command)?;
+        let (batch, answer) = apply_from(&*self.present_view()?, time(100).into(), (None, None), &command)?;
         self.0.lock().kv.write(batch, Durability::Process).and(answer.map(drop))
     }
 
@@ -90,7 +90,7 @@ async fn a_build_reads_the_records_of_neighbouring_files_together() {
     for label in ["first", "unchanged"] {
         let (source, parent_path) = (Some(name("data")), "/".to_owned());
         let begin = SnapshotOp::Begin { parent: ROOT, source, label: label.to_owned(), parent_path };
-        leader.propose(ExtendedOp::Snapshot(begin).into()).await.expect("begins");
+        leader.propose(FeatureOp::Snapshot(begin).into()).await.expect("begins");
         run_snapshot_work(&leader).await.expect("builds");
         assert_eq!(leader.0.lock().find(&format!("/data@{label}")).size, FILES);
         let reads = leader.1.swap(0, Ordering::Relaxed);

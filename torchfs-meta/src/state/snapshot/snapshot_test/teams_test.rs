@@ -46,14 +46,15 @@ impl SteppedLeader {
         let description = TokenDescription::new(Some("team".to_owned()), paths.iter().map(directory).collect());
         let (new, _) = NewToken::generate(CLIENT, Duration::from_secs(3600));
         let id = new.id;
-        self.machine().run(ExtendedOp::CreateToken(new, description).into()).expect("creates");
+        self.machine().run(FeatureOp::CreateToken(new, description).into()).expect("creates");
         id
     }
 
-    fn send(&mut self, scope: Option<TokenId>, op: SnapshotOp) -> Result<ExtendedResponse> {
+    fn send(&mut self, scope: Option<TokenId>, op: SnapshotOp) -> Result<MetaResponse> {
         let machine = self.machine();
-        let command = machine.command(ExtendedOp::Snapshot(op).into());
-        let (batch, answer) = apply_extended(&machine.kv, time(machine.now).into(), scope, &command).expect("is sound");
+        let command = machine.command(FeatureOp::Snapshot(op).into());
+        let (batch, answer) =
+            apply_from(&machine.kv, time(machine.now).into(), (scope, None), &command).expect("is sound");
         machine.kv.write(batch, Durability::Process).expect("writes");
         answer
     }
@@ -71,7 +72,7 @@ impl SteppedLeader {
         };
         let scope = crate::state::security::scope_of(&self.machine().kv, token).expect("reads");
         match self.send((!scope.is_empty()).then_some(token), op)? {
-            ExtendedResponse::SnapshotBegun(number) => Ok(number),
+            MetaResponse::Single(OpReply::SnapshotBegun(number)) => Ok(number),
             other => panic!("{other:?}"),
         }
     }
@@ -115,8 +116,8 @@ impl SteppedLeader {
     }
 
     fn ask(&mut self, scope: Option<TokenId>, query: SnapshotQuery) -> SnapshotAnswer {
-        match query_extended(&self.machine().kv, scope, &ExtendedQuery::Snapshots(query)) {
-            Ok(ExtendedAnswer::Snapshots(answer)) => answer,
+        match query_feature(&self.machine().kv, scope, &FeatureQuery::Snapshots(query)) {
+            Ok(FeatureAnswer::Snapshots(answer)) => answer,
             other => panic!("{other:?}"),
         }
     }
@@ -167,14 +168,15 @@ fn builds_that_wait_for_silent_holders_delay_no_other_token() {
     let machine = cluster.machine();
     let (appended, held) = (machine.directory(ROOT, "appended"), machine.directory(ROOT, "held"));
     machine.directory(held, "below");
-    machine.run(AddedOp::SetWriteBack { ino: held, write_back: Some(true) }.into()).expect("sets");
+    machine.run(DeferredOp::SetWriteBack { ino: held, write_back: Some(true) }.into()).expect("sets");
     let [a, b, c] = ["/appended", "/held", "/small"].map(|path| cluster.token(&[path]));
-    cluster.hold(1, |delegation| ExtendedOp::HoldAppends { delegation, directory: appended }.into());
+    cluster.hold(1, |delegation| FeatureOp::HoldAppends { delegation, directory: appended }.into());
     let waiting = [cluster.begin(a, "/appended@1"), cluster.begin(b, "/held/below@1")];
     let other = cluster.begin(c, "/small@1");
     cluster.rounds(1);
-    cluster
-        .hold(2, |delegation| AddedOp::Delegate { delegation, is_new: true, directory: held, time: time(100) }.into());
+    cluster.hold(2, |delegation| {
+        DeferredOp::Delegate { delegation, is_new: true, directory: held, time: time(100) }.into()
+    });
     cluster.rounds(10);
     assert_eq!(cluster.state(other), SnapshotState::Ready);
     assert_eq!(waiting.map(|number| cluster.state(number)), [SnapshotState::Building; 2]);
@@ -225,7 +227,7 @@ fn a_stripe_is_held_only_for_the_builds_that_ran_when_it_was_emptied() {
     let builds = [1, 2].map(|client| {
         let directory = cluster.machine().directory(ROOT, &client.to_string());
         cluster.machine().made(create(ROOT, &format!("f{client}"), Some(one_stripe(client, 0, 100))));
-        cluster.hold(client, |delegation| ExtendedOp::HoldAppends { delegation, directory }.into());
+        cluster.hold(client, |delegation| FeatureOp::HoldAppends { delegation, directory }.into());
         let token = cluster.token(&[]);
         let number = cluster.begin(token, &format!("/{client}@1"));
         cluster.rounds(1);
@@ -446,7 +448,7 @@ fn below_level_10_one_job_runs_at_a_time_and_an_upgrade_repeats_the_running_buil
 }
 
 impl SteppedLeader {
-    fn add_index(&mut self, scope: Option<TokenId>, path: &str, stripe: u64) -> Result<ExtendedResponse> {
+    fn add_index(&mut self, scope: Option<TokenId>, path: &str, stripe: u64) -> Result<MetaResponse> {
         let (root, mut content) = (self.machine().find(path).ino, one_stripe(stripe, 0, 1000));
         let stripe = &mut content.stripes[0];
         let shape = stripe.shape;
@@ -483,7 +485,7 @@ fn an_index_is_written_once_for_those_who_can_trust_it_and_ends_with_its_snapsho
     assert_eq!(cluster.add_index(Some(own), "/small@1", 902).expect_err("has one").kind(), ErrorKind::Exists);
     assert_eq!(indexes(&mut cluster), [None, Some(901), None, None]);
 
-    let limit = |bytes| ExtendedOp::SetSnapshotQuota { ino: small, bytes, path: "/small".to_owned() }.into();
+    let limit = |bytes| FeatureOp::SetSnapshotQuota { ino: small, bytes, path: "/small".to_owned() }.into();
     cluster.machine().run(limit(Some(100 + 1999))).expect("limits");
     assert!(cluster.add_index(Some(other), "/small@1", 902).expect_err("is over the limit").is_over_quota());
     cluster.machine().run(limit(None)).expect("lifts");

@@ -1,25 +1,25 @@
-//! [`ExtendedQuery`]: the queries that have no variant in [`MetaQuery`]. It is no API, so it can grow.
+//! [`FeatureQuery`]: the queries of the features above a plain file system, such as quotas, snapshots and write-back.
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 
-use super::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
-use super::feed::WatchAnswer;
-use super::format_level::{FORMAT_LEVEL_0_4, FORMAT_LEVEL_0_5, FORMAT_LEVEL_0_6, FORMAT_LEVEL_0_7, FORMAT_LEVEL_0_8};
-use super::machines::MachineHealth;
-use super::maintenance::{MaintenanceAnswer, MaintenanceQuery};
-use super::name::XattrName;
-use super::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
-use super::publish::FailedSave;
-use super::query::{MetaQuery, QueryReply};
-use super::quota::{FORMAT_LEVEL_QUOTAS, QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
-use super::snapshot::{FORMAT_LEVEL_SNAPSHOTS, SnapshotAnswer, SnapshotQuery};
+use super::{MetaQuery, QueryReply};
 use crate::ids::{ClientId, InodeId, StripeId, Version};
 use crate::integrity::{FileHashes, ShardHash};
 use crate::layout::Profile;
-use crate::security::{FORMAT_LEVEL_SCOPES, TokenDescription, TokenId};
+use crate::meta::delegation::{DelegationHolder, DelegationId, WriteBackSetting};
+use crate::meta::feed::WatchAnswer;
+use crate::meta::format_level::FORMAT_LEVEL_14;
+use crate::meta::machines::MachineHealth;
+use crate::meta::maintenance::{MaintenanceAnswer, MaintenanceQuery};
+use crate::meta::name::XattrName;
+use crate::meta::origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
+use crate::meta::publish::FailedSave;
+use crate::meta::quota::{QuotaRoom, QuotaUsage, SnapshotUsage, TreeTotals, WriteRoom};
+use crate::meta::snapshot::{SnapshotAnswer, SnapshotQuery};
+use crate::security::{TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of ids in [`ExtendedQuery::OriginObjects`].
+/// Maximum number of ids in [`FeatureQuery::OriginObjects`].
 #[doc(hidden)]
 pub const ORIGIN_OBJECTS_MAX: usize = 128;
 
@@ -27,10 +27,10 @@ pub const ORIGIN_OBJECTS_MAX: usize = 128;
 #[doc(hidden)]
 pub type InodeXattrs = (Version, Vec<(XattrName, Vec<u8>)>);
 
-/// A query of the extended service. It is answered with the [`ExtendedAnswer`] of the same name.
+/// The payload of [`MetaQuery::Feature`]. It is answered with the [`FeatureAnswer`] of the same name.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExtendedQuery {
+pub enum FeatureQuery {
     /// The record of an origin. Fails with `NotFound` if there is none.
     Origin(OriginId),
     /// The objects with these ids that exist, in the same order.
@@ -106,10 +106,10 @@ pub enum ExtendedQuery {
     FileHashes(Vec<(StripeId, ShardHash)>),
 }
 
-/// The answer to the [`ExtendedQuery`] of the same name.
+/// The answer to the [`FeatureQuery`] of the same name.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExtendedAnswer {
+pub enum FeatureAnswer {
     Origin(OriginRecord),
     OriginObjects(Vec<(OriginObjectId, OriginObject)>),
     OriginTotals(OriginTotals),
@@ -142,52 +142,20 @@ pub enum ExtendedAnswer {
     FileHashes(Vec<FileHashes>),
 }
 
-impl ExtendedQuery {
-    /// The format level that a client waits for before it sends the query. A node closes the connection after a query
-    /// that it cannot decode.
+impl FeatureQuery {
+    /// The format level that a client waits for before it sends the query, unless every serving cluster has it. A node
+    /// closes the connection after a query that it cannot decode.
     pub(crate) fn format_level(&self) -> Option<u32> {
         match self {
-            // Every node with the extended service knows these, and the others get their old encodings.
-            ExtendedQuery::Origin(_)
-            | ExtendedQuery::OriginObjects(_)
-            | ExtendedQuery::OriginTotals
-            | ExtendedQuery::WriteBack(_)
-            | ExtendedQuery::Holders
-            | ExtendedQuery::IsDelegated(_)
-            | ExtendedQuery::Names { .. } => None,
-            ExtendedQuery::TreeTotals(_) | ExtendedQuery::QuotaRoom(_) | ExtendedQuery::Quotas { .. } => {
-                Some(FORMAT_LEVEL_QUOTAS)
-            }
-            ExtendedQuery::Machines | ExtendedQuery::UnhashedStripes => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::SnapshotUsage(_) | ExtendedQuery::ScopeDirectories => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::Changes { .. } | ExtendedQuery::FileDirectory(_) => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::Snapshots(SnapshotQuery::Details(_) | SnapshotQuery::Index(_)) => Some(FORMAT_LEVEL_0_4),
-            ExtendedQuery::Snapshots(_) => Some(FORMAT_LEVEL_SNAPSHOTS),
-            ExtendedQuery::FormatLevel | ExtendedQuery::FailedSave(_) | ExtendedQuery::Successor(_) => {
-                Some(FORMAT_LEVEL_0_5)
-            }
-            ExtendedQuery::Maintenance(MaintenanceQuery::StripeFates(_) | MaintenanceQuery::BackupBoundary) => {
-                Some(FORMAT_LEVEL_0_6)
-            }
-            ExtendedQuery::Maintenance(
-                MaintenanceQuery::Tolerance
-                | MaintenanceQuery::EarlyExpiry
-                | MaintenanceQuery::LostEntries(_)
-                | MaintenanceQuery::StagedBelow(_),
-            ) => Some(FORMAT_LEVEL_0_7),
-            ExtendedQuery::Maintenance(
+            FeatureQuery::Maintenance(
                 MaintenanceQuery::ScopeBorders(_)
                 | MaintenanceQuery::WidensAccess(_)
                 | MaintenanceQuery::UnnamedFiles { .. }
                 | MaintenanceQuery::Revocations { .. }
                 | MaintenanceQuery::MayBeAtOrigin(_)
                 | MaintenanceQuery::LazyFiles(_),
-            ) => Some(FORMAT_LEVEL_0_8),
-            ExtendedQuery::Xattrs { .. } | ExtendedQuery::FileHashes(_) | ExtendedQuery::Maintenance(_) => {
-                Some(FORMAT_LEVEL_0_5)
-            }
-            ExtendedQuery::TokenDescriptions => Some(FORMAT_LEVEL_SCOPES),
-            ExtendedQuery::WriteRoom { .. } | ExtendedQuery::SnapshotSource(_) => Some(FORMAT_LEVEL_0_4),
+            ) => Some(FORMAT_LEVEL_14),
+            _ => None,
         }
     }
 }

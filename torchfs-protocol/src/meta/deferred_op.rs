@@ -1,17 +1,18 @@
-//! [`AddedOp`]: the operations that release 0.2 added to [`MetaOp`](super::MetaOp). New ones belong to `ExtendedOp`.
+//! [`DeferredOp`]: the operations of lazy imports, which defer the copy of data, and of write-back, which defers commits.
 
 use super::delegation::{DelegationId, SequenceStep};
+use super::feed::ChangedObject;
 use super::name::{Name, XattrName};
+use super::op_rules::{CLUSTER_RULES, FILE_RULES, OpRules, SHORT_CHANGE_MAX, SHORT_VALUE_BYTES_MAX, UNBATCHED_RULES};
 use super::origin::{OriginObject, OriginRecord};
 use super::types::{IfExists, NewInode, Timestamp};
 use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 
-/// A mutation that has no variant in [`MetaOp`](super::MetaOp). `into` converts it to one, and
-/// [`added`](super::MetaOp::added) back.
+/// An operation on origins, lazy files or delegations. `into` converts it to a [`MetaOp`](super::MetaOp).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a `MetaOp` holds it in a box")]
-pub enum AddedOp {
+pub enum DeferredOp {
     /// Stores an origin under [its id](OriginRecord::id), unless it exists. Answers `Done`. Only for administrators,
     /// because clients contact origins with their own credentials.
     CreateOrigin(OriginRecord),
@@ -52,8 +53,7 @@ pub enum AddedOp {
         /// The sender's time, which must be within a minute of the leader's.
         time: Timestamp,
     },
-    /// Adds 4,096 unused inode numbers to the sender's delegation. As an `OpReply`, the answer is `Stripes` with
-    /// the first number.
+    /// Adds 4,096 unused inode numbers to the sender's delegation. Answers `ReservedInodes`.
     ReserveInodes(DelegationId),
     /// Ends the sender's delegation, unless it is a later one. Answers `Done`.
     ReturnDelegation(DelegationId),
@@ -74,4 +74,50 @@ pub enum AddedOp {
         /// Whether the delegation ends with the sequence.
         is_last: bool,
     },
+}
+
+impl DeferredOp {
+    /// See [`MetaOp::rules`](super::MetaOp::rules).
+    pub(super) fn rules(&self) -> OpRules {
+        match self {
+            DeferredOp::SetWriteBack { .. } | DeferredOp::Sequence { .. } | DeferredOp::ReturnDelegation(_) => {
+                UNBATCHED_RULES
+            }
+            // While the disks are full, programs must get their errors at once.
+            DeferredOp::Delegate { .. } | DeferredOp::ReserveInodes(_) => {
+                OpRules { adds_records: true, ..UNBATCHED_RULES }
+            }
+            DeferredOp::RecallDelegation { .. } => CLUSTER_RULES,
+            DeferredOp::CreateOrigin(_) => OpRules { adds_records: true, ..CLUSTER_RULES },
+            DeferredOp::CreateLazy { object, xattr, .. } => {
+                let is_batched = object.extent_count() <= SHORT_CHANGE_MAX as u64
+                    && xattr.as_ref().is_none_or(|(_, value)| value.len() <= SHORT_VALUE_BYTES_MAX);
+                OpRules { is_batched, adds_records: true, ..FILE_RULES }
+            }
+        }
+    }
+
+    /// See [`MetaOp::touches`](super::MetaOp::touches).
+    pub(super) fn touches(&self) -> Vec<ChangedObject> {
+        match self {
+            DeferredOp::SetWriteBack { ino, .. } | DeferredOp::Delegate { directory: ino, .. } => {
+                vec![ChangedObject::Inode(*ino)]
+            }
+            DeferredOp::CreateOrigin(_) | DeferredOp::ReserveInodes(_) | DeferredOp::ReturnDelegation(_) => Vec::new(),
+            DeferredOp::RecallDelegation { .. } | DeferredOp::Sequence { .. } => Vec::new(),
+            DeferredOp::CreateLazy { parent, name, .. } => {
+                vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
+            }
+        }
+    }
+
+    /// The inode numbers in the operation.
+    pub(super) fn inodes_mut(&mut self) -> Vec<&mut InodeId> {
+        match self {
+            DeferredOp::SetWriteBack { ino, .. } | DeferredOp::Delegate { directory: ino, .. } => vec![ino],
+            DeferredOp::CreateOrigin(_) | DeferredOp::ReserveInodes(_) | DeferredOp::ReturnDelegation(_) => Vec::new(),
+            DeferredOp::RecallDelegation { .. } | DeferredOp::Sequence { .. } => Vec::new(),
+            DeferredOp::CreateLazy { parent, .. } => vec![parent],
+        }
+    }
 }
