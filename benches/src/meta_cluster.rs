@@ -24,7 +24,6 @@ pub struct MetaCluster {
 }
 
 /// A temporary directory in `TORCHFS_BENCH_DIR`, or in the current one.
-#[must_use]
 pub fn bench_directory() -> TempDir {
     let directory = tempfile::tempdir_in(std::env::var("TORCHFS_BENCH_DIR").unwrap_or_else(|_| ".".into()));
     directory.expect("a directory on the disk to measure; set TORCHFS_BENCH_DIR")
@@ -80,13 +79,11 @@ impl MetaCluster {
 }
 
 /// A new inode of root.
-#[must_use]
 pub fn inode(kind: NewKind) -> NewInode {
     NewInode { kind, mode: 0o755, uid: 0, gid: 0, mtime: None }
 }
 
 /// A valid name.
-#[must_use]
 pub fn name(text: String) -> Name {
     Name::new(text).expect("a name")
 }

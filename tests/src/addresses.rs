@@ -11,7 +11,6 @@ const PORTS: Range<u16> = 10_000..20_000;
 const PORTS_PER_BLOCK: u16 = 4;
 
 /// Returns one of 16 million loopback addresses at random. Scripts and fixtures have those from 127.251.0.0.
-#[must_use]
 pub fn random_loopback_address() -> Ipv4Addr {
     Ipv4Addr::new(127, rand::random_range(1..=250), rand::random(), rand::random_range(1..=254))
 }
@@ -21,7 +20,6 @@ pub fn random_loopback_address() -> Ipv4Addr {
 ///
 /// # Panics
 /// If no ports are free.
-#[must_use]
 pub fn reserve_ports() -> u16 {
     let blocks = PORTS.start / PORTS_PER_BLOCK..PORTS.end / PORTS_PER_BLOCK;
     let mut candidates = (0..100).map(|_| rand::random_range(blocks.clone()) * PORTS_PER_BLOCK);

@@ -236,7 +236,6 @@ impl Default for ClusterOptions {
 
 impl ClusterOptions {
     /// One metadata node and three storage nodes with 2+1.
-    #[must_use]
     pub fn small() -> Self {
         ClusterOptions { metas: 1, stores: 3, ec: "2+1", ..ClusterOptions::default() }
     }
@@ -257,7 +256,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If the cluster does not start.
-    #[must_use]
     pub fn start() -> Self {
         Cluster::start_with(ClusterOptions::default())
     }
@@ -266,7 +264,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If the cluster does not start.
-    #[must_use]
     pub fn start_small() -> Self {
         Cluster::start_with(ClusterOptions::small())
     }
@@ -275,7 +272,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If the cluster does not start.
-    #[must_use]
     pub fn start_with(options: ClusterOptions) -> Self {
         let address = random_loopback_address().to_string();
         let dir = tempfile::Builder::new().prefix("torchfs-test-").tempdir().expect("a temporary directory");

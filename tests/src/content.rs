@@ -9,7 +9,6 @@ pub struct Noise(blake3::OutputReader);
 
 impl Noise {
     /// Starts a sequence.
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         Noise(blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof())
     }

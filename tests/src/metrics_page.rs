@@ -10,7 +10,6 @@ pub struct MetricsPage(pub String);
 impl MetricsPage {
     /// # Panics
     /// If no process serves metrics there.
-    #[must_use]
     pub fn fetch(addr: &str) -> Self {
         let mut stream = TcpStream::connect(addr).expect("the process serves metrics");
         let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
@@ -25,7 +24,6 @@ impl MetricsPage {
     ///
     /// # Panics
     /// If the page lacks it.
-    #[must_use]
     #[track_caller]
     pub fn value(&self, series: &str) -> f64 {
         let value = self.0.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// Returns whether this machine can mount. If not, the test is [skipped](torchfs_skip::skip).
-#[must_use]
 pub fn fuse_or_skip() -> bool {
     if Path::new("/dev/fuse").exists() {
         return true;
@@ -17,19 +16,16 @@ pub fn fuse_or_skip() -> bool {
 }
 
 /// Mounts a new cluster on `mnt`, if this machine can mount; see [`fuse_or_skip`].
-#[must_use]
 pub fn mounted_or_skip() -> Option<(Cluster, Mount)> {
     mount_new(Cluster::start, &[])
 }
 
 /// Like [`mounted_or_skip`], with a [small cluster](Cluster::start_small).
-#[must_use]
 pub fn small_mounted_or_skip() -> Option<(Cluster, Mount)> {
     mount_new(Cluster::start_small, &[])
 }
 
 /// Like [`mounted_or_skip`], with a mount that returns errors after some seconds instead of waiting for the cluster.
-#[must_use]
 pub fn soft_mounted_or_skip() -> Option<(Cluster, Mount)> {
     mount_new(Cluster::start, &["-o", "soft,timeo=5"])
 }
@@ -52,7 +48,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mount is not usable in time.
-    #[must_use]
     pub fn start(cluster: &Cluster, name: &str) -> Self {
         Mount::start_with(cluster, name, &[])
     }
@@ -61,7 +56,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mount is not usable in time.
-    #[must_use]
     pub fn start_with(cluster: &Cluster, name: &str, args: &[&str]) -> Self {
         Mount::start_under(cluster, name, &[], args)
     }
@@ -70,7 +64,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mount is not usable in time.
-    #[must_use]
     pub fn start_under(cluster: &Cluster, name: &str, wrapper: &[&str], args: &[&str]) -> Self {
         let point = cluster.dir().join(name);
         std::fs::create_dir_all(&point).expect("a mountpoint");
@@ -81,7 +74,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mount is not usable in time.
-    #[must_use]
     pub fn start_on_path(cluster: &Cluster, point: &Path, name: &str) -> Self {
         Mount::start_on(cluster, point.to_owned(), name, &[], &[])
     }
@@ -107,7 +99,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mountpoint cannot be created.
-    #[must_use]
     pub fn url_command(url: &str, point: &Path, variables: &[(String, String)]) -> Command {
         std::fs::create_dir_all(point).expect("a mountpoint");
         let mut command = command();
@@ -120,7 +111,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the mount is not usable in time.
-    #[must_use]
     pub fn start_url(url: &str, point: &Path, variables: &[(String, String)], args: &[&str]) -> Self {
         let mut command = Mount::url_command(url, point, variables);
         command.args(args);
@@ -137,7 +127,6 @@ impl Mount {
     }
 
     /// The mountpoint.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.point
     }
@@ -146,7 +135,6 @@ impl Mount {
     ///
     /// # Panics
     /// If it cannot be read.
-    #[must_use]
     pub fn stats(&self) -> serde_json::Value {
         let text = std::fs::read_to_string(self.join(".torchfs/stats")).expect("reads the stats");
         serde_json::from_str(&text).expect("JSON")
@@ -157,14 +145,12 @@ impl Mount {
     ///
     /// # Panics
     /// If the stats cannot be read.
-    #[must_use]
     pub fn lasting_operations(&self) -> u64 {
         let sample = |_| self.stats()["operations_in_flight"].as_u64().expect("a number");
         (0..10).map(sample).fold(u64::MAX, u64::min)
     }
 
     /// Returns a path inside the mount.
-    #[must_use]
     pub fn join(&self, path: impl AsRef<Path>) -> PathBuf {
         self.point.join(path)
     }
@@ -256,7 +242,6 @@ impl Mount {
     ///
     /// # Panics
     /// If it does not run.
-    #[must_use]
     pub fn threads(&self) -> usize {
         let id = self.server().as_raw_nonzero();
         std::fs::read_dir(format!("/proc/{id}/task")).expect("every process has it").count()
@@ -274,7 +259,6 @@ impl Mount {
     ///
     /// # Panics
     /// If the process has ended.
-    #[must_use]
     pub fn resident_bytes_peak(&self) -> u64 {
         let id = self.server().as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
@@ -317,7 +301,6 @@ fn mounts_on(point: &Path) -> usize {
 }
 
 /// Returns the mountpoints on and below a directory.
-#[must_use]
 pub fn mounts_below(dir: &Path) -> Vec<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));

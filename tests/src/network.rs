@@ -52,7 +52,6 @@ impl NodeNetwork {
     ///
     /// # Panics
     /// If a command fails.
-    #[must_use]
     pub fn create(nodes: &[ClusterNode]) -> Option<NodeNetwork> {
         if !rustix::process::geteuid().is_root() {
             torchfs_skip::skip("network namespaces need root");
@@ -103,7 +102,6 @@ impl NodeNetwork {
     }
 
     /// The IP address of a node.
-    #[must_use]
     pub fn host(&self, node: ClusterNode) -> String {
         match node {
             ClusterNode::Meta(number) => format!("10.0.0.{}", 1 + number),
@@ -112,7 +110,6 @@ impl NodeNetwork {
     }
 
     /// Returns a command that runs a program at the address of a node.
-    #[must_use]
     pub fn command(&self, node: ClusterNode, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", namespace_file(&self.namespace(node)).display())).arg(program);

@@ -40,7 +40,6 @@ impl NumberedWriter {
     ///
     /// # Panics
     /// If python3 does not start.
-    #[must_use]
     pub fn start(directory: &Path, progress: PathBuf) -> Self {
         let mut python = Command::new("python3");
         python.args(["-c", PROGRAM]).arg(directory).arg(FILES_PER_SYNC.to_string());
@@ -53,13 +52,11 @@ impl NumberedWriter {
     ///
     /// # Panics
     /// If the progress cannot be read.
-    #[must_use]
     pub fn accepted(&self) -> usize {
         std::fs::read(&self.progress).expect("reads the progress").len()
     }
 
     /// Number of files before the last successful fsync(2).
-    #[must_use]
     pub fn synced(&self) -> usize {
         self.accepted() / FILES_PER_SYNC * FILES_PER_SYNC
     }
@@ -82,10 +79,7 @@ impl Drop for NumberedWriter {
 }
 
 /// Returns the number of complete files of a [`NumberedWriter`] in a directory of the cluster. Waits for the end of a
-/// delegation first.
-///
-/// # Errors
-/// With the reason, if the directory is no prefix of the writer's calls.
+/// delegation first. Fails if the directory is no prefix of the writer's calls.
 ///
 /// # Panics
 /// If the directory cannot be read.

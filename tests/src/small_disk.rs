@@ -17,7 +17,6 @@ impl SmallDisk {
     ///
     /// # Panics
     /// If there is no space for the image.
-    #[must_use]
     pub fn mount(dir: &Path, megabytes: u64) -> Option<SmallDisk> {
         if !rustix::process::geteuid().is_root() {
             torchfs_skip::skip("mounting a small disk needs root");
@@ -83,7 +82,6 @@ impl SmallDisk {
     }
 
     /// Makes every read and write fail with EIO. Returns false if that is not possible here; then the test is skipped.
-    #[must_use]
     pub fn fail(&self) -> bool {
         let is_done = run(Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(&self.0)).code == Some(0);
         if !is_done {
@@ -94,7 +92,6 @@ impl SmallDisk {
 
     /// Makes every write hang until the returned value is dropped; `None` if that is not possible here. Drop it before
     /// killing processes that use the disk, because they cannot end while they hang.
-    #[must_use]
     pub fn hang(&self) -> Option<HangingDisk> {
         let is_done = run(Command::new("fsfreeze").arg("--freeze").arg(&self.0)).code == Some(0);
         if !is_done {
@@ -107,7 +104,6 @@ impl SmallDisk {
     ///
     /// # Panics
     /// If statvfs(3) fails.
-    #[must_use]
     pub fn free_and_total(&self) -> (u64, u64) {
         let found = rustix::fs::statvfs(&self.0).expect("the disk is mounted");
         (found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)

@@ -80,9 +80,8 @@ fn decode<T: DeserializeOwned>(header: Value) -> Result<T> {
 
 impl AgentConnection {
     /// Connects. Returns `None` if no agent runs there.
-    ///
-    /// # Errors
-    /// `PermissionDenied` for a process of another user, `Unavailable` for one that hangs, `Protocol` if it refuses.
+    /// Fails with `PermissionDenied` for a process of another user, `Unavailable` for one that hangs, and `Protocol` if
+    /// it refuses.
     pub async fn open(socket: &Path) -> Result<Option<AgentConnection>> {
         let greet = async {
             let socket = UnixStream::connect(socket).await?;
@@ -101,30 +100,23 @@ impl AgentConnection {
     }
 
     /// What the agent has said about itself.
-    #[must_use]
     pub fn info(&self) -> &AgentInfo {
         &self.info
     }
 
     /// The agent's process as the caller sees it. In a container, the agent knows itself by another number.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         let seen = self.socket.peer_cred().ok().and_then(|peer| peer.pid()).filter(|&pid| pid > 0);
         seen.map_or(self.info.pid, i32::cast_unsigned)
     }
 
     /// The statistics of the agent, such as a [`MountReport`](torchfs_core::control::MountReport).
-    ///
-    /// # Errors
-    /// `Unavailable` if the agent has ended or hangs.
+    /// Fails with `Unavailable` if the agent has ended or hangs.
     pub async fn stats<T: DeserializeOwned>(&mut self) -> Result<T> {
         decode(self.call(&json!({"op": "stats"}), &[]).await.map_err(failure)?)
     }
 
     /// Sends the text of a request of `.torchfs/control`. Passes intermediate answers to `on_answer`, and returns the last.
-    ///
-    /// # Errors
-    /// As [`AgentConnection::stats`].
     pub async fn control(mut self, text: &[u8], mut on_answer: impl FnMut(&ControlAnswer)) -> Result<ControlAnswer> {
         let mut header = self.call(&json!({"op": "control"}), text).await;
         loop {
@@ -138,18 +130,11 @@ impl AgentConnection {
     }
 
     /// Stops the agent, and returns when it takes no more requests. It first waits for open uploads.
-    ///
-    /// # Errors
-    /// As [`AgentConnection::stats`].
     pub async fn stop(self) -> Result<()> {
         self.stop_with(|_| ()).await
     }
 
     /// Like [`AgentConnection::stop`], and tells `on_wait` what the agent waits for.
-    ///
-    /// # Errors
-    /// As [`AgentConnection::stats`].
-    #[doc(hidden)]
     pub async fn stop_with(mut self, on_wait: impl FnOnce(&str)) -> Result<()> {
         let answer: Value = decode(self.call(&json!({"op": "stop"}), &[]).await.map_err(failure)?)?;
         if let Some(uploads) = answer["waits_for"].as_str() {

@@ -33,9 +33,6 @@ pub struct AgentLock(#[expect(dead_code, reason = "closing it releases the lock"
 
 impl AgentDirectory {
     /// Finds or creates the directory below `$TORCHFS_AGENT_DIR`, by default below /tmp.
-    ///
-    /// # Errors
-    /// If the directory cannot be created.
     pub fn of_user() -> Result<AgentDirectory> {
         let parent = std::env::var_os("TORCHFS_AGENT_DIR").filter(|parent| !parent.is_empty());
         let parent = std::path::absolute(parent.unwrap_or_else(|| "/tmp".into())).io(|| "find TORCHFS_AGENT_DIR")?;
@@ -76,15 +73,12 @@ impl AgentDirectory {
     }
 
     /// Its path.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
 
     /// The files of the agent with this identity on this machine.
-    ///
-    /// # Errors
-    /// `NameTooLong` if the path of the directory leaves no room for a socket.
+    /// Fails with `NameTooLong` if the path of the directory leaves no room for a socket.
     pub fn files(&self, identity: &str) -> Result<AgentFiles> {
         // The directory may be on a file system that several machines share.
         let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -98,9 +92,6 @@ impl AgentDirectory {
     }
 
     /// The files of all agents that have a socket. A killed agent leaves its socket behind.
-    ///
-    /// # Errors
-    /// If the directory cannot be listed.
     pub fn all_files(&self) -> Result<Vec<AgentFiles>> {
         let entries = std::fs::read_dir(&self.0).io(|| format!("list {}", self.0.display()))?;
         let mut sockets: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
@@ -134,7 +125,6 @@ fn files_with_lock(process: &Path, descriptor: &Path) -> Option<AgentFiles> {
 
 impl AgentFiles {
     /// The files of this user's agent processes, whatever their directories. One that starts or ends has no socket.
-    #[must_use]
     pub fn of_processes() -> Vec<AgentFiles> {
         let list = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
         let is_agent = |process: &PathBuf| {
@@ -164,29 +154,22 @@ impl AgentFiles {
     }
 
     /// The path of the socket.
-    #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
     /// The path of the log of an agent in the background.
-    #[must_use]
     pub fn log(&self) -> PathBuf {
         self.socket.with_extension("log")
     }
 
     /// Takes the lock that the agent holds from before it opens its cache until its process ends.
-    ///
-    /// # Errors
-    /// `Timeout` if another process still has it after `deadline`.
+    /// Fails with `Timeout` if another process still has it after `deadline`.
     pub async fn lock_running(&self, deadline: Duration) -> Result<AgentLock> {
         lock(&self.socket.with_extension("lock"), deadline).await
     }
 
     /// Takes the lock of the one process that starts the agent.
-    ///
-    /// # Errors
-    /// As [`AgentFiles::lock_running`].
     pub async fn lock_starting(&self, deadline: Duration) -> Result<AgentLock> {
         lock(&self.socket.with_extension("start"), deadline).await
     }

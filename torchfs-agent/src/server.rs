@@ -59,9 +59,7 @@ impl Default for AgentSettings {
 /// the result of [`AgentFiles::lock_running`], so a socket that exists is stale. The client gets
 /// [write-back](Client::allow_write_back), and its queue is committed before this returns. Once stopped, it serves on
 /// while uploads are open, for a limited time.
-///
-/// # Errors
-/// If the socket cannot be created, or if queued changes could not be committed: see [`Client::sync`].
+/// Fails if the socket cannot be created, or if queued changes could not be committed: see [`Client::sync`].
 pub async fn serve(
     client: Client,
     (files, _running): (&AgentFiles, &AgentLock),

@@ -269,10 +269,7 @@ impl BatchResult {
         BatchResult { ignored: Some(ignored), ..BatchResult::new(command) }
     }
 
-    /// Adds the result of one item.
-    ///
-    /// # Errors
-    /// If stdout is a closed pipe, which ends the command.
+    /// Adds the result of one item. Fails if stdout is a closed pipe, which ends the command.
     pub fn note(&mut self, outcome: CommandResult) -> CommandResult {
         match outcome {
             Ok(()) => Ok(()),
@@ -287,9 +284,6 @@ impl BatchResult {
     }
 
     /// Adds the result of the item `about`, and returns its value if it has succeeded.
-    ///
-    /// # Errors
-    /// As [`BatchResult::note`].
     pub fn check<T>(
         &mut self,
         about: impl fmt::Display,
@@ -303,10 +297,7 @@ impl BatchResult {
         self.first.is_some()
     }
 
-    /// The result of the command.
-    ///
-    /// # Errors
-    /// The exit code of the first failure.
+    /// The result of the command. The error is the exit code of the first failure.
     pub fn finish(self) -> CommandResult {
         self.first.map_or(Ok(()), |exit| Err(CommandError::silent(exit)))
     }

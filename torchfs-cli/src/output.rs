@@ -176,17 +176,11 @@ pub fn wrapped(text: &str, indent: &str) -> String {
 }
 
 /// Writes a table without trailing spaces.
-///
-/// # Errors
-/// If writing fails.
 pub fn write_table(out: &mut impl Write, table: &Table) -> io::Result<()> {
     table.lines().try_for_each(|line| writeln!(out, "{}", line.trim_end()))
 }
 
 /// Prints a table on stdout.
-///
-/// # Errors
-/// If writing fails.
 pub fn print_table(table: &Table) -> io::Result<()> {
     let mut out = stdout();
     write_table(&mut out, table)?;
@@ -194,9 +188,6 @@ pub fn print_table(table: &Table) -> io::Result<()> {
 }
 
 /// Writes a table of named latencies. `head` is the title of the names.
-///
-/// # Errors
-/// If writing fails.
 pub fn write_latencies(out: &mut impl Write, head: &str, rows: &[(&str, LatencyStats)]) -> io::Result<()> {
     let mut latencies = table(&[head, "count", "failed", "median", "99 % within"], "<>>>>");
     for &(name, LatencyStats { requests, failures, p50_us, p99_us }) in rows {

@@ -20,9 +20,6 @@ pub struct StopSignals {
 
 impl StopSignals {
     /// Installs the signal handlers.
-    ///
-    /// # Errors
-    /// If the handlers cannot be installed.
     pub fn listen() -> CommandResult<StopSignals> {
         let interrupt = signal(SignalKind::interrupt()).io(|| "install a handler for SIGINT")?;
         let terminate = signal(SignalKind::terminate()).io(|| "install a handler for SIGTERM")?;
@@ -61,9 +58,7 @@ impl StopSignals {
     }
 
     /// Runs `work`, or fails with [`Exit::Interrupted`] if a signal arrives.
-    ///
-    /// # Errors
-    /// Those of `work`, and [`Exit::Interrupted`].
+    /// An interrupt fails with [`Exit::Interrupted`].
     pub fn or_interrupted<'a>(
         &'a mut self,
         work: impl Future<Output = CommandResult> + 'a,
@@ -78,9 +73,6 @@ fn or_interruption(outcome: Option<CommandResult>) -> CommandResult {
 }
 
 /// Keeps this process alive when a scheduler warns all processes of a job, or when their terminal is closed.
-///
-/// # Errors
-/// If the handlers cannot be installed.
 pub fn ignore_warning_signals() -> CommandResult {
     use libc::{SIGALRM, SIGHUP, SIGUSR1, SIGUSR2, SIGXCPU};
     for number in [SIGUSR1, SIGUSR2, SIGHUP, SIGXCPU, SIGALRM] {

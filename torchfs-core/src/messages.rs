@@ -46,7 +46,6 @@ pub fn split_hint(error: &Error) -> (String, Option<&str>) {
 
 /// Whether an operation has failed because another client did not store its write-back queue in time.
 #[doc(hidden)]
-#[must_use]
 pub fn is_blocked_by_holder(error: &Error) -> bool {
     torchfs_protocol::holder_waits::blocking_holder(error).is_some()
 }

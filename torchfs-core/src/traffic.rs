@@ -21,7 +21,6 @@ pub struct TrafficStats {
 
 impl TrafficStats {
     /// What was added since an earlier value of the same counters.
-    #[must_use]
     pub fn since(&self, earlier: &TrafficStats) -> TrafficStats {
         TrafficStats {
             received_bytes: self.received_bytes.saturating_sub(earlier.received_bytes),

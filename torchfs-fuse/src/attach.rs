@@ -102,11 +102,9 @@ pub struct RemountOptions {
 }
 
 /// Changes the options of a mount of this or another process. Blocks the thread while the kernel writes pages back.
-///
-/// # Errors
-/// `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it cannot become
-/// read-only because files are open for writing, `NotPermitted` if the caller is not root, `ReadOnly` if it was mounted
-/// read-only and cannot become writable.
+/// Fails with `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it cannot
+/// become read-only because files are open for writing, `NotPermitted` if the caller is not root, and `ReadOnly` if it
+/// was mounted read-only and cannot become writable.
 pub fn remount(mountpoint: &Path, change: RemountOptions) -> Result<()> {
     let mount = torchfs_mount_on(mountpoint)?;
     let read_only = change.read_only.unwrap_or_else(|| mount.has_option("ro"));

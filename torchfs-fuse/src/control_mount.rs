@@ -35,9 +35,7 @@ pub struct ControlMount {
 
 impl ControlMount {
     /// Mounts `.torchfs` of a volume on the directory `dir`, which it creates.
-    ///
-    /// # Errors
-    /// If the directory cannot be created or mounted on.
+    /// Fails if the directory cannot be created or mounted on.
     pub fn start(
         dir: &Path,
         volume: Arc<Volume>,

@@ -12,10 +12,6 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Makes the mounts of the cluster at these addresses read their keyrings, and waits until the kernel shows the view of
 /// their tokens. A mount that this call does not reach reads its keyring by itself within some seconds.
-///
-/// # Errors
-/// If the table of mounts cannot be read.
-#[doc(hidden)]
 pub async fn reload_credentials(metadata_addrs: &[String]) -> Result<()> {
     let (running, mut ended) = mpsc::channel::<!>(1);
     let mut mounts = mounted_directories()?;

@@ -68,10 +68,7 @@ pub struct MountJournal {
 }
 
 impl MountJournal {
-    /// The journal of a new mount.
-    ///
-    /// # Errors
-    /// If a limit of the process does not allow it.
+    /// The journal of a new mount. Fails if a limit of the process does not allow it.
     pub fn create() -> Result<&'static MountJournal> {
         if getrlimit(Resource::Fsize).current.is_some() {
             return Err(Error::new(ErrorKind::FileTooLarge, "its journal needs an unlimited `ulimit -f`"));
@@ -88,9 +85,7 @@ impl MountJournal {
     }
 
     /// The journal of earlier servers, all of which have ended.
-    ///
-    /// # Errors
-    /// `Protocol` for a format that this program does not read. The journal is then unchanged.
+    /// Fails with `Protocol` for a format that this program does not read. The journal is then unchanged.
     pub fn inherit(file: OwnedFd) -> Result<&'static MountJournal> {
         MountJournal::map(file, |header| {
             let format = header.get(FORMAT_AT);
@@ -124,25 +119,21 @@ impl MountJournal {
     }
 
     /// The client of this process.
-    #[must_use]
     pub fn identity(&self) -> ClientIdentity {
         ClientIdentity { client: ClientId(self.header.get(CLIENT_AT)), generation: self.generation }
     }
 
     /// The mounted directory, once a server has connected.
-    #[must_use]
     pub fn root(&self) -> Option<InodeId> {
         Some(InodeId(self.header.get(ROOT_AT))).filter(|ino| ino.0 != 0)
     }
 
     /// The cluster, once a server has connected.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         ClusterId(u128::from(self.header.get(CLUSTER_AT + 1)) << 64 | u128::from(self.header.get(CLUSTER_AT)))
     }
 
     /// When the first server began.
-    #[must_use]
     pub fn began(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_nanos(self.header.get(BEGAN_AT))
     }

@@ -27,21 +27,18 @@ mod kept;
 mod mount_process;
 mod unmount;
 
-#[doc(hidden)]
 pub use adapter::MESSAGE_BYTES_MAX;
 pub use attach::{RemountOptions, remount};
-#[doc(hidden)]
 pub use credentials::reload_credentials;
-#[doc(hidden)]
 pub use journal::{JOURNAL_FORMATS, MountJournal};
-#[doc(hidden)]
 pub use kept::{KeptDevices, KeptMount};
 pub use mount_process::MountHolder;
 pub use torchfs_core::config::mount_table::{MountedDirectory, mount_of, mounted_directories, mountpoints};
 pub use torchfs_core::control;
-pub use unmount::{BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, unmount, unmount_with_report};
-#[doc(hidden)]
-pub use unmount::{keeper_address, runtime_dir};
+pub use unmount::{
+    BusyPolicy, UnmountReport, Unmounted, cache_dirs, clear_mountpoint, keeper_address, runtime_dir, unmount,
+    unmount_with_report,
+};
 
 use adapter::{Adapter, AdapterMode, FuseNotifier};
 use control_mount::ControlMount;
@@ -144,10 +141,8 @@ pub struct MountSession {
 
 /// Mounts the file system of `client` on the directory `mountpoint`. When this returns, the mount is usable. First
 /// removes mounts there whose processes were killed.
-///
-/// # Errors
-/// `NotFound` or `NotDirectory` for the mountpoint, `Exists` if a TorchFS is mounted there, `Unavailable` if that mount
-/// hangs, `NotPermitted` without /dev/fuse or the right to mount, `Io` otherwise.
+/// Fails with `NotFound` or `NotDirectory` for the mountpoint, `Exists` if a TorchFS is mounted there, and
+/// `Unavailable` if that mount hangs. Without /dev/fuse or the right to mount, the error is `NotPermitted`.
 ///
 /// # Panics
 /// Outside a tokio runtime.
@@ -161,9 +156,6 @@ pub fn mount(client: Client, mountpoint: &Path, options: MountOptions) -> Result
 /// client. A signal interrupts them. If `connecting` fails, the file system is unmounted, and [`MountSession::wait`] returns
 /// the error.
 ///
-/// # Errors
-/// As [`mount`].
-///
 /// # Panics
 /// Outside a tokio runtime.
 pub fn mount_ahead(
@@ -176,7 +168,6 @@ pub fn mount_ahead(
 
 /// [`mount_ahead`] with a journal. If that is inherited, this continues the mount on `devices`, and `mountpoint` must
 /// be canonical. Afterwards, `devices` has what the next server needs. A `client` is the result of `connecting`.
-#[doc(hidden)]
 pub fn mount_kept(
     (connecting, client): (impl Future<Output = Result<Client>> + Send + 'static, Option<Client>),
     mountpoint: &Path,
@@ -333,42 +324,34 @@ impl MountSession {
     }
 
     /// Returns when requests are answered.
-    #[doc(hidden)]
     pub async fn serves(&self) {
         self.volume.client.wait().await;
     }
 
     /// Returns when the end of this process loses nothing. All later changes wait for the next server. `waits` is told
     /// what takes long.
-    #[doc(hidden)]
     pub async fn hand_over(&self, waits: impl FnMut(&str)) -> Result<()> {
         self.volume.hand_over(waits).await
     }
 
     /// The ids of the entries that all its servers have left for `torchfs recover`, if the mount was restarted.
-    #[doc(hidden)]
-    #[must_use]
     pub fn entries_of_all_servers(&self) -> Vec<String> {
         self.volume.entries_of_all_servers()
     }
 
     /// The client, once it is connected.
-    #[must_use]
     pub fn client(&self) -> Option<&Client> {
         self.volume.client.connected()
     }
 
     /// The directory on which the file system is mounted.
-    #[must_use]
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint
     }
 
     /// Returns after the file system is unmounted and all operations in flight are done. If the cluster does not answer
     /// in [time](MountOptions::unmount_patience), writes that are not stored are saved for `torchfs recover`.
-    ///
-    /// # Errors
-    /// `Io` if the connection to the kernel failed, or the error of a failed connection to the cluster.
+    /// Fails if the connection to the kernel or to the cluster has failed.
     pub async fn wait(&self) -> Result<()> {
         let mut ended = self.ended.clone();
         let result = match ended.wait_for(Option::is_some).await {
@@ -413,9 +396,6 @@ impl MountSession {
     }
 
     /// Unmounts and waits. A mount that is in use is detached at once, and ends when its last user closes it.
-    ///
-    /// # Errors
-    /// As [`MountSession::wait`], or if it cannot be unmounted.
     pub async fn unmount(&self) -> Result<()> {
         if self.ended.borrow().is_none() {
             self.volume.stop_sessions();

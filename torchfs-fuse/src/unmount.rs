@@ -94,19 +94,14 @@ pub struct UnmountReport {
 /// not keep it in use: the recording ends.
 ///
 /// If a bind mount or another mount namespace still has the file system, the process continues to serve it there.
-///
-/// # Errors
-/// `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it is in use,
+/// Fails with `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS, `Conflict` if it is in use,
 /// `Unavailable` if its process hangs, `Timeout` if its process does not end, `NotPermitted` if it belongs to another
-/// user, `Io` if it has lost queued changes that `torchfs recover` cannot list.
+/// user, and `Io` if it has lost queued changes that `torchfs recover` cannot list.
 pub async fn unmount(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<Unmounted> {
     Ok(unmount_with_report(mountpoint, in_use).await?.unmounted)
 }
 
 /// [`unmount`], which also says where the file system is still mounted.
-///
-/// # Errors
-/// As [`unmount`].
 pub async fn unmount_with_report(mountpoint: PathBuf, in_use: BusyPolicy) -> Result<UnmountReport> {
     // A blocking thread: the kernel writes pages back through the mount's process before a call returns.
     let (mount, server) = blocking(move || start_unmount(&mountpoint, in_use)).await?;
@@ -235,9 +230,7 @@ fn sync_and_detach(point: &Path) -> Result<()> {
 }
 
 /// The TorchFS that is mounted on a directory.
-///
-/// # Errors
-/// `NotFound` if nothing is mounted there, `InvalidInput` if it is not TorchFS.
+/// Fails with `NotFound` if nothing is mounted there, and `InvalidInput` if it is not TorchFS.
 pub fn torchfs_mount_on(mountpoint: &Path) -> Result<MountInfo> {
     let at = mountpoint.display();
     match topmost_mount(&real_path(mountpoint)?)? {
@@ -269,10 +262,8 @@ pub fn release_device(mountpoint: &Path, device: Option<&str>) -> Result<()> {
 
 /// Removes dead mounts from a directory: those whose processes were killed. Returns whether there was one. Blocks the
 /// thread, for seconds if a mount hangs.
-///
-/// # Errors
-/// `Exists` if a TorchFS is mounted there, `Unavailable` if it hangs, `NotPermitted` if it is dead and belongs to
-/// another user.
+/// Fails with `Exists` if a TorchFS is mounted there, `Unavailable` if it hangs, and `NotPermitted` if it is dead and
+/// belongs to another user.
 pub fn clear_mountpoint(mountpoint: &Path) -> Result<bool> {
     let point = real_path(mountpoint)?;
     let (at, quoted) = (mountpoint.display(), shell_quoted(mountpoint));
@@ -304,7 +295,6 @@ pub fn control_dir(mountpoint: &Path) -> PathBuf {
 }
 
 /// Where the mounts of this user have their files while they run.
-#[must_use]
 pub fn runtime_dir() -> PathBuf {
     let of_user = || std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
     if geteuid().is_root() { "/run".into() } else { of_user().unwrap_or_else(std::env::temp_dir) }
@@ -353,9 +343,6 @@ fn real_path(mountpoint: &Path) -> Result<PathBuf> {
 }
 
 /// The cache directories of the running mounts on this machine. Blocks the thread, for seconds if a mount hangs.
-///
-/// # Errors
-/// If /proc/self/mountinfo cannot be read.
 pub fn cache_dirs() -> Result<Vec<PathBuf>> {
     let cache_dir = |point: PathBuf| match mount_status(&point) {
         MountStatus::Served(server) => server.cache_dir,
@@ -367,9 +354,8 @@ pub fn cache_dirs() -> Result<Vec<PathBuf>> {
 
 /// The socket at which the keeper of a mount takes upgrades, and the device of the mount. Blocks the thread,
 /// for seconds if the mount hangs.
-///
-/// # Errors
-/// `NotFound` if nothing is mounted there, `Unsupported` without a keeper, `Unavailable` if the mount does not answer.
+/// Fails with `NotFound` if nothing is mounted there, `Unsupported` without a keeper, and `Unavailable` if the mount
+/// does not answer.
 pub fn keeper_address(mountpoint: &Path) -> Result<(String, String)> {
     let (mount, at) = (torchfs_mount_on(mountpoint)?, mountpoint.display());
     let (kind, state) = match mount_status(&mount.point) {

@@ -100,15 +100,12 @@ impl LocalBucket {
 
     /// Names this listing. Each [`LocalBucket::open`] makes a new one.
     #[doc(hidden)]
-    #[must_use]
     pub fn listing_id(&self) -> &str {
         &self.listing_id
     }
 
     /// Continues with a listing in a directory, and sends no request to the bucket.
-    ///
-    /// # Errors
-    /// `Conflict` if the directory has lost that listing.
+    /// Fails with `Conflict` if the directory has lost that listing.
     #[doc(hidden)]
     pub async fn reopen(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
         Self::start(directory.to_owned(), access, Some(listing_id.to_owned())).await
@@ -116,9 +113,6 @@ impl LocalBucket {
 
     /// [Reopens](Self::reopen) the directory of a killed mount. That process keeps its locks as long as one of its
     /// threads waits in the kernel, for a request that only its successor can answer.
-    ///
-    /// # Errors
-    /// As [`LocalBucket::reopen`].
     #[doc(hidden)]
     pub async fn take_over(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
         match Self::reopen(directory, listing_id, access.clone()).await {
@@ -150,7 +144,6 @@ impl LocalBucket {
     }
 
     /// The URL of each file that the listing could not read, and the reason. For a list of URLs, it has their keys.
-    #[must_use]
     pub fn refused(&self) -> &[(String, Error)] {
         &self.refused
     }
@@ -177,7 +170,6 @@ impl LocalBucket {
 
     /// Where the [cache](Self::cache) is, before the bucket is open.
     #[doc(hidden)]
-    #[must_use]
     pub fn cache_dir(directory: &Path) -> PathBuf {
         directory.join(CACHE)
     }
@@ -198,9 +190,6 @@ impl LocalBucket {
     }
 
     /// Stops the metadata node, and releases the directory. Dropping the handle loses nothing either.
-    ///
-    /// # Errors
-    /// None at present.
     pub async fn shutdown(self) -> Result<()> {
         self.node.shutdown().await
     }

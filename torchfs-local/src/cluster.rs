@@ -63,7 +63,6 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Returns whether a data directory holds a cluster.
-    #[must_use]
     pub fn is_in(data: &std::path::Path) -> bool {
         ClusterLayout::is_in(data)
     }
@@ -129,7 +128,6 @@ impl LocalCluster {
     }
 
     /// The credentials of an administrator, for [`ClientBuilder::keyring`].
-    #[must_use]
     pub fn keyring(&self) -> &Keyring {
         &self.keyring
     }
@@ -141,19 +139,16 @@ impl LocalCluster {
     }
 
     /// The data directory.
-    #[must_use]
     pub fn data_dir(&self) -> &std::path::Path {
         &self.data
     }
 
     /// Addresses of the metadata nodes, stopped ones included.
-    #[must_use]
     pub fn meta_addrs(&self) -> Vec<String> {
         self.layout.metas.iter().map(SocketAddr::to_string).collect()
     }
 
     /// Addresses of the storage nodes, stopped ones included.
-    #[must_use]
     pub fn store_addrs(&self) -> Vec<String> {
         self.layout.stores.iter().map(SocketAddr::to_string).collect()
     }
@@ -175,13 +170,11 @@ impl LocalCluster {
     }
 
     /// The numbers of the stopped metadata nodes.
-    #[must_use]
     pub fn stopped_metas(&self) -> Vec<usize> {
         stopped(&self.metas.lock())
     }
 
     /// The numbers of the stopped storage nodes.
-    #[must_use]
     pub fn stopped_stores(&self) -> Vec<usize> {
         stopped(&self.stores.lock())
     }
@@ -277,9 +270,6 @@ impl LocalCluster {
     }
 
     /// Stops all nodes in order: storage nodes first. Nodes that do not stop in time are dropped.
-    ///
-    /// # Errors
-    /// None at present.
     pub async fn shutdown(self) -> Result<()> {
         let stores = std::mem::take(&mut *self.stores.lock());
         join_all(stores.into_iter().flatten().map(|node| timeout(SHUTDOWN_DEADLINE, node.shutdown()))).await;

@@ -11,10 +11,7 @@ pub(crate) const AUTHORITY_FILE: &str = "authority.pem";
 /// The name under which the file is written.
 pub(crate) const AUTHORITY_FILE_ASIDE: &str = "authority.new";
 
-/// Reads the authority from a data directory; `None` if there is none.
-///
-/// # Errors
-/// `Corrupt` if the file is damaged, and errors of the disk. Each names the file.
+/// Reads the authority from a data directory; `None` if there is none. Fails with `Corrupt` if the file is damaged.
 pub fn load(directory: &Path) -> Result<Option<CertificateAuthority>> {
     let path = directory.join(AUTHORITY_FILE);
     let key = private_dir::read_text(&path)?.map(|text| CertificateAuthority::from_pem(&text));
@@ -22,9 +19,6 @@ pub fn load(directory: &Path) -> Result<Option<CertificateAuthority>> {
 }
 
 /// Writes the authority to a data directory, which is created if it does not exist. Only the owner can read the file.
-///
-/// # Errors
-/// As [`make_private`], and errors of the disk.
 pub fn save(directory: &Path, authority: &CertificateAuthority) -> Result<()> {
     make_private(directory)?;
     let (path, aside) = (directory.join(AUTHORITY_FILE), directory.join(AUTHORITY_FILE_ASIDE));

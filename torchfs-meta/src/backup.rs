@@ -70,19 +70,13 @@ pub struct RestoredNode {
 
 /// Saves a backup of a running cluster to a file, which only the user can read. The file appears when it is complete and
 /// on disk. Only then does the cluster count it as the latest backup.
-///
-/// # Errors
-/// `PermissionDenied` without an administrator's access; `Exists` if another backup writes the same file; errors of the disk,
-/// and those of the cluster once the backup has made no progress for five minutes.
+/// Fails with `PermissionDenied` without an administrator's access, and `Exists` if another backup writes the same
+/// file. An error of the cluster ends the call once the backup has made no progress for five minutes.
 pub async fn save(cluster: &dyn MetaStore, path: &Path) -> Result<RestoredBackup> {
     save_with_progress(cluster, path, &AtomicU64::new(0)).await
 }
 
 /// As [`save`]. `written_bytes` follows the size of the file, and returns to 0 if a new leader makes the backup start over.
-///
-/// # Errors
-/// As [`save`].
-#[doc(hidden)]
 pub async fn save_with_progress(
     cluster: &dyn MetaStore,
     path: &Path,
@@ -245,19 +239,12 @@ fn written_by_another(aside: &Path) -> Error {
 
 /// Creates the data directory of a metadata node from a backup. The node is the only member of its cluster, and has the
 /// lowest id of the members at the time of the backup. Blocks.
-///
-/// # Errors
-/// `Corrupt` if the file is damaged, `InvalidInput` if it is no backup or `directory` is not empty, and errors of the
-/// disk.
+/// Fails with `Corrupt` if the file is damaged, and `InvalidInput` if it is no backup or `directory` is not empty.
 pub fn restore(path: &Path, directory: &Path) -> Result<RestoredNode> {
     restore_on(&FjallEngine, path, directory)
 }
 
 /// As [`restore`], with the log and the state in another key-value store.
-///
-/// # Errors
-/// As [`restore`].
-#[doc(hidden)]
 pub fn restore_on(engine: &dyn KvEngine, path: &Path, directory: &Path) -> Result<RestoredNode> {
     let (BackupHeader { backup, authority }, start) = read_header(path)?;
     let authority = authority.map(|AuthorityPem(text)| CertificateAuthority::from_pem(&text)).transpose()?;

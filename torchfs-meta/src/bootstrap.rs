@@ -36,9 +36,6 @@ pub struct ObtainedAuthority {
 }
 
 /// Whether a node needs [`obtain_authority`] before its start: it uses certificates, and its data directory is new.
-///
-/// # Errors
-/// If the directory cannot be read.
 pub fn needs_authority(config: &MetaConfig) -> Result<bool> {
     let is_new = !config.data.exists() || private_dir::foreign_entry(&config.data, identity::is_leftover)?.is_none();
     Ok(!config.is_insecure && is_new)
@@ -46,9 +43,7 @@ pub fn needs_authority(config: &MetaConfig) -> Result<bool> {
 
 /// Creates or copies the authority. `others` are addresses of other metadata nodes. Returns `None` if those use no
 /// certificates.
-///
-/// # Errors
-/// `PermissionDenied` if neither the token nor the [credentials of this user](Keyring::of_user) give access.
+/// Fails with `PermissionDenied` if neither the token nor the [credentials of this user](Keyring::of_user) give access.
 pub async fn obtain_authority(
     config: &MetaConfig,
     token: Option<&JoinToken>,
@@ -68,10 +63,7 @@ pub async fn obtain_authority(
 
 /// Copies the authority from a node with the same secret, and saves it in the data directory. The node with the lowest id
 /// creates it instead if all others confirm that they have none. `on_wait` gets the reason of each failed attempt.
-///
-/// # Errors
-/// `PermissionDenied` if a running cluster has another secret or none. Errors of the disk.
-#[doc(hidden)]
+/// Fails with `PermissionDenied` if a running cluster has another secret or none.
 pub async fn obtain_authority_with_secret(
     config: &MetaConfig,
     secret: &JoinSecret,
@@ -118,9 +110,7 @@ async fn copy_or_create(
 }
 
 /// Asks the running cluster at `others` for the value of [`MetaConfig::peers`].
-///
-/// # Errors
-/// If the cluster refuses the authority of the node, or that cannot be read.
+/// Fails if the cluster refuses the authority of the node, or that cannot be read.
 pub async fn find_peers(config: &MetaConfig, others: &[String]) -> Result<BTreeMap<MetaId, String>> {
     let (stored, mut endpoint) = (authority::load(&config.data)?, Endpoint::default());
     if let Some(authority) = config.authority.as_deref().or(stored.as_ref()) {

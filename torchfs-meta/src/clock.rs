@@ -60,13 +60,11 @@ pub struct WallClock {
 
 impl WallClock {
     /// Trusts the node's own clock, which shows `own`, until other clocks are known.
-    #[must_use]
     pub fn new(now: Instant, own: Timestamp) -> Self {
         WallClock { started: now, trusted: own.as_nanos(), wrong: BTreeSet::new() }
     }
 
     /// Returns the time at `now`. `own` is what this node's own clock shows.
-    #[must_use]
     pub fn read(&self, now: Instant, own: Timestamp) -> Timestamp {
         match agree(self.at_start(now, own), self.trusted) {
             true => own,

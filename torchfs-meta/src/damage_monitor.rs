@@ -20,7 +20,6 @@ pub struct DamageMonitor {
 
 impl DamageMonitor {
     /// Monitors the two stores in `directory`.
-    #[must_use]
     pub fn new(stores: &[Arc<dyn KvStore>; 2], incarnations: Arc<Incarnations>, directory: PathBuf) -> Self {
         DamageMonitor { stores: stores.each_ref().map(|store| store.damage()), incarnations, directory }
     }

@@ -33,9 +33,6 @@ pub struct DiskUsage {
 
 impl DiskUsage {
     /// Measures the file system that holds `path`.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn of(path: &Path) -> Result<Self> {
         let stat = rustix::fs::statvfs(path).io(|| format!("statvfs {}", path.display()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
@@ -51,15 +48,11 @@ pub struct DiskReserve {
 
 impl DiskReserve {
     /// The reserve in a data directory.
-    #[must_use]
     pub fn new(directory: &Path) -> Self {
         DiskReserve { directory: directory.to_owned() }
     }
 
     /// Deletes the reserve file if the disk is full.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn release_if_full(&self) -> Result<()> {
         let held = self.held()?;
         let disk = DiskUsage::of(&self.directory)?;
@@ -81,25 +74,16 @@ impl DiskReserve {
     }
 
     /// Deletes the reserve file.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn release(&self) -> Result<()> {
         private_dir::remove_file(&self.path())
     }
 
     /// The free space that the node itself may use.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn free_bytes(&self) -> Result<u64> {
         Ok(DiskUsage::of(&self.directory)?.available_bytes)
     }
 
     /// How full the disk is. The reserve does not count as available.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn usage(&self) -> Result<DiskUsage> {
         let disk = DiskUsage::of(&self.directory)?;
         let free = disk.available_bytes + self.held()?;
@@ -108,9 +92,6 @@ impl DiskReserve {
     }
 
     /// Creates the reserve file if it is missing and the disk has space.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn refill(&self) -> Result<()> {
         if self.held()? > 0 || self.usage()?.available_bytes == 0 {
             return Ok(());

@@ -70,7 +70,6 @@ pub struct LeaderTasks {
 
 impl LeaderTasks {
     /// Creates the tasks of the node that `server` belongs to.
-    #[must_use]
     pub fn new(server: Arc<MetadataServer>, profile: Profile) -> Self {
         LeaderTasks {
             server,

@@ -69,18 +69,13 @@ struct OpenedDirectory {
 
 impl MetaNode {
     /// Starts a node that serves on `listener`. Returns when it serves, even if there is no leader yet.
-    ///
-    /// # Errors
-    /// If the data directory is in use, belongs to another node or cannot be read. The error names the directory.
-    /// `NotFound` if neither the configuration nor the directory names the metadata nodes.
+    /// Fails if the data directory is in use, belongs to another node or cannot be read. The error names the directory.
+    /// It also fails with `NotFound` if neither the configuration nor the directory names the metadata nodes.
     pub async fn start(config: MetaConfig, listener: impl Listener) -> Result<MetaNode> {
         MetaNode::start_with(config, MetaSettings::default(), listener).await
     }
 
     /// As [`MetaNode::start`], with other settings.
-    ///
-    /// # Errors
-    /// As [`MetaNode::start`].
     pub async fn start_with(config: MetaConfig, settings: MetaSettings, listener: impl Listener) -> Result<MetaNode> {
         MetaNode::start_on(Arc::new(FjallEngine), config, settings, listener).await
     }
@@ -89,9 +84,6 @@ impl MetaNode {
     ///
     /// The policy of the current leader decides, so give all metadata nodes the same one. It is not stored. Rebalancing
     /// does not ask it.
-    ///
-    /// # Errors
-    /// As [`MetaNode::start`].
     pub async fn start_with_placement(
         config: MetaConfig,
         settings: MetaSettings,
@@ -103,10 +95,6 @@ impl MetaNode {
     }
 
     /// As [`MetaNode::start_with`]. The node also admits machines that know one of these secrets.
-    ///
-    /// # Errors
-    /// As [`MetaNode::start`].
-    #[doc(hidden)]
     pub async fn start_with_secrets(
         config: MetaConfig,
         settings: MetaSettings,
@@ -118,9 +106,6 @@ impl MetaNode {
     }
 
     /// As [`MetaNode::start_with`], with the log and the state in another key-value store.
-    ///
-    /// # Errors
-    /// As [`MetaNode::start`].
     pub async fn start_on(
         engine: Arc<dyn KvEngine>,
         config: MetaConfig,
@@ -214,63 +199,52 @@ impl MetaNode {
     }
 
     /// The address that the node listens on.
-    #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
     /// The node's id.
-    #[must_use]
     pub fn id(&self) -> MetaId {
         self.server.consensus.id()
     }
 
     /// The current leader, as far as this node knows.
-    #[must_use]
     pub fn leader(&self) -> Option<MetaId> {
         self.server.consensus.leader()
     }
 
     /// What the node waits for; `None` if it votes, has a leader and has caught up. Each call asks the leader.
-    #[doc(hidden)]
     pub async fn waiting_for(&self) -> Option<String> {
         self.server.consensus.waiting_for().await
     }
 
     /// The request handler, for calls without a network.
-    #[must_use]
     pub fn service(&self) -> Arc<dyn MetaService> {
         self.server.clone()
     }
 
     /// The node's Raft interface, for membership changes.
-    #[must_use]
     pub fn consensus(&self) -> &Consensus {
         &self.server.consensus
     }
 
     /// The node's replica of the state.
-    #[must_use]
     pub fn state(&self) -> &Arc<StateStore> {
         &self.server.state
     }
 
     /// The settings of all connections of this node. They change when certificates are renewed or revoked.
-    #[must_use]
     pub fn security(&self) -> watch::Receiver<Arc<Security>> {
         self.server.security.watch()
     }
 
     /// The cluster that this node belongs to; `None` until the node knows it.
-    #[must_use]
     pub fn cluster(&self) -> watch::Receiver<Option<ClusterId>> {
         self.server.state.cluster()
     }
 
     /// Waits until the node has ended. Returns `Ok` after a shutdown, otherwise the reason.
-    ///
-    /// # Errors
-    /// The reason why the node ended, such as a full or failed disk, or a directory of another cluster.
+    /// The error says why the node ended, such as a full or failed disk, or a directory of another cluster.
     pub async fn wait(&self) -> Result<()> {
         let mut end = self.end.clone();
         end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone()).unwrap_or(Ok(()))

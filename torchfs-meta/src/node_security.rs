@@ -43,10 +43,8 @@ pub struct NodeSecurity {
 
 impl NodeSecurity {
     /// Loads the authority, and issues the node's certificate.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the authority is missing or belongs to another cluster, `Corrupt` if it is damaged, and errors
-    /// of the disk.
+    /// Fails with `InvalidInput` if the authority is missing or belongs to another cluster, and `Corrupt` if it is
+    /// damaged.
     pub(crate) fn open(config: &MetaConfig, state: Arc<StateStore>) -> Result<Self> {
         let authority = match &config.authority {
             _ if config.is_insecure => None,
@@ -95,7 +93,6 @@ impl NodeSecurity {
     }
 
     /// The current settings of all connections.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<Security>> {
         self.security.subscribe()
     }
@@ -115,7 +112,6 @@ impl NodeSecurity {
     }
 
     /// The certificate authority; `None` in a cluster without certificates.
-    #[must_use]
     pub fn authority(&self) -> Option<Arc<CertificateAuthority>> {
         self.authority.lock().clone()
     }

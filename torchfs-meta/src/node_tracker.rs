@@ -67,7 +67,6 @@ pub enum Presence {
 
 impl NodeTracker {
     /// Creates an empty tracker for a term that begins at `since`.
-    #[must_use]
     pub fn new(term: u64, since: Instant) -> Self {
         NodeTracker {
             term,
@@ -107,7 +106,6 @@ impl NodeTracker {
     }
 
     /// The host names that nodes have reported.
-    #[must_use]
     pub fn host_names(&self) -> &BTreeMap<NodeId, String> {
         &self.host_names
     }
@@ -120,7 +118,6 @@ impl NodeTracker {
     }
 
     /// Whether the node still runs at the address in its record. After a silence of `after` it does not.
-    #[must_use]
     pub fn presence(&self, node: &NodeRecord, after: Duration, now: Instant) -> Presence {
         let silent_for = |since: Instant| now.saturating_duration_since(since);
         match self.last_contact.get(&node.id).map(|&at| silent_for(at)) {
@@ -136,20 +133,17 @@ impl NodeTracker {
     }
 
     /// The last reported load of a node.
-    #[must_use]
     pub fn load(&self, node: NodeId) -> Option<NodeLoad> {
         self.reported.get(&node).map(|reported| reported.load)
     }
 
     /// The last reported load of each node.
-    #[must_use]
     pub fn loads(&self) -> BTreeMap<NodeId, NodeLoad> {
         self.reported.iter().map(|(&node, reported)| (node, reported.load)).collect()
     }
 
     /// Nodes that are not marked as down and were silent for `after`. Silence counts from the start of this term at the
     /// earliest.
-    #[must_use]
     pub fn silent(&self, nodes: &[NodeRecord], after: Duration, now: Instant) -> Vec<NodeId> {
         let last = |node: &NodeRecord| self.last_contact.get(&node.id).copied().unwrap_or(self.since);
         let up = nodes.iter().filter(|node| node.state != NodeState::Down);
@@ -157,7 +151,6 @@ impl NodeTracker {
     }
 
     /// Nodes that are marked as down, with the duration of their silence in this term.
-    #[must_use]
     pub fn silences(&self, nodes: &[NodeRecord], now: Instant) -> Vec<(NodeId, Duration)> {
         let last = |node: &NodeRecord| self.last_contact.get(&node.id).copied().unwrap_or(self.since);
         let down = nodes.iter().filter(|node| node.state == NodeState::Down);
@@ -165,7 +158,6 @@ impl NodeTracker {
     }
 
     /// Nodes that registered, sent no report and then were silent for `after`. They may never have run.
-    #[must_use]
     pub fn never_reported(&self, nodes: &[NodeRecord], after: Duration, now: Instant) -> Vec<NodeId> {
         let is_silent = |node: &&NodeRecord| {
             node.state == NodeState::Down
@@ -176,9 +168,7 @@ impl NodeTracker {
     }
 
     /// Chooses nodes for new stripes with these ids, and reserves the space.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if no node is up, [`ErrorKind::NoSpace`] if none that is up has space.
+    /// Fails with [`ErrorKind::Unavailable`] if no node is up, and [`ErrorKind::NoSpace`] if none that is up has space.
     pub fn allocate(
         &mut self,
         policy: &dyn PlacementPolicy,
@@ -214,7 +204,6 @@ impl NodeTracker {
 
     /// Whether enough nodes accept writes for a stripe, but too few of them have space. A stripe fits on one node more
     /// than it has data shards. With two parity shards that node is not needed, if the others take two shards.
-    #[must_use]
     pub fn is_full(&self, nodes: &[NodeRecord], request: &Allocate) -> bool {
         let candidates = self.candidates(nodes, &[], usize::MAX);
         let (data, parity) = (usize::from(request.profile.data), request.profile.parity);
@@ -229,7 +218,6 @@ impl NodeTracker {
     /// The nodes that can take new shards. Unreliable nodes, and nodes whose load is unknown because they sent no report in
     /// this term, are included only if fewer than `wanted` others can. Slow nodes count as busy. The reserve counts as used,
     /// unless `avoid` has [`FOR_COMPACTION`].
-    #[must_use]
     pub fn candidates(&self, nodes: &[NodeRecord], avoid: &[NodeId], wanted: usize) -> Vec<Candidate> {
         let usable = |node: &&NodeRecord| node.state == NodeState::Up && !avoid.contains(&node.id);
         let slow_us = self.slow_write_us();
@@ -300,9 +288,6 @@ impl NodeTracker {
 }
 
 /// Checks that an allocation request is within the limits.
-///
-/// # Errors
-/// [`ErrorKind::InvalidInput`].
 pub fn check_request(request: &Allocate) -> Result<()> {
     let Profile { .. } = request.profile.checked()?;
     if request.shard_bytes as usize > SHARD_BYTES_MAX || request.stripes > ALLOCATE_MAX {

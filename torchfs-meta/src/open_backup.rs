@@ -50,9 +50,7 @@ struct BackupTransfer {
 impl OpenBackup {
     /// Makes a snapshot for the first request of a transfer, and reads a part of it. `request` is the id of the transfer
     /// and the offset. Also returns the step that makes it the latest backup.
-    ///
-    /// # Errors
-    /// `Stale` if this node does not have the part, those of [`OpenBackup::is_new`], and errors of the disk.
+    /// Fails with `Stale` if this node does not have the part, and like [`OpenBackup::is_new`].
     pub(crate) async fn read(
         &self,
         state: Arc<StateStore>,
@@ -78,9 +76,8 @@ impl OpenBackup {
     }
 
     /// Whether a transfer needs a new snapshot.
-    ///
-    /// # Errors
-    /// `Conflict` while another backup is being read. Two long backups would otherwise end each other again and again.
+    /// Fails with `Conflict` while another backup is being read. Two long backups would otherwise end each other again
+    /// and again.
     pub(crate) async fn is_new(&self, id: u64) -> Result<bool> {
         is_new(self.0.lock().await.as_ref(), id)
     }

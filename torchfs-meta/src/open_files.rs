@@ -43,7 +43,6 @@ struct Period {
 
 impl OpenFileTracker {
     /// Creates a tracker that receives reports from `now` on.
-    #[must_use]
     pub fn new(expiry: Duration, now: Instant) -> Self {
         OpenFileTracker { expiry, since: now, periods: VecDeque::new() }
     }
@@ -91,32 +90,27 @@ impl OpenFileTracker {
     /// Whether every live client has reported. This is the case when the node has received reports for the whole
     /// expiry. It must also have led since `leading_since` for long enough to hear from clients that could not reach it
     /// before.
-    #[must_use]
     pub fn is_complete(&self, leading_since: Instant, now: Instant) -> bool {
         now.saturating_duration_since(self.since) >= self.expiry
             && now.saturating_duration_since(leading_since) >= self.settling()
     }
 
     /// Minimum time since a file lost its last name, after which every client that has it open has reported it.
-    #[must_use]
     pub fn settling(&self) -> Duration {
         self.expiry / SETTLING
     }
 
     /// Whether the node has received reports for [`OpenFileTracker::settling`].
-    #[must_use]
     pub fn has_settled(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.since) >= self.settling()
     }
 
     /// Whether a client may have the file open.
-    #[must_use]
     pub fn may_be_open(&self, ino: InodeId) -> bool {
         self.periods.iter().any(|period| period.files.may_contain(ino))
     }
 
     /// The oldest stripe that a client has written and may still commit.
-    #[must_use]
     pub fn oldest_uncommitted(&self) -> Option<StripeId> {
         self.periods.iter().filter_map(|period| period.oldest_uncommitted).min()
     }

@@ -73,7 +73,6 @@ impl Drop for LeaderOwnRequest<'_> {
 
 impl Proposer {
     /// Creates the proposer of a node.
-    #[must_use]
     pub fn new(consensus: Consensus, state: Arc<StateStore>) -> Self {
         Proposer { consensus, state, client: ClientId::random(), inner: Mutex::default(), large: LargeProposals::new() }
     }
@@ -81,7 +80,7 @@ impl Proposer {
     /// Proposes a client's command and waits until it is applied. Returns the outcome and the position in the log.
     /// If a token is given, the command is limited to its scope.
     ///
-    /// # Errors
+    /// Fails with:
     /// - `NotLeader`: nothing was done.
     /// - `NotPermitted`, `InvalidInput`: clients may not propose this.
     /// - `Timeout`, `Unavailable`: the outcome is unknown.
@@ -97,17 +96,11 @@ impl Proposer {
     }
 
     /// Proposes an internal change of the leader, and waits until it is applied.
-    ///
-    /// # Errors
-    /// As for [`Proposer::propose`].
     pub async fn propose_internal(&self, op: InternalOp) -> Result<OpReply, MetaFault> {
         self.propose_own(MetaOp::Internal(op)).await
     }
 
     /// Proposes a change of the leader that clients may propose too, and waits until it is applied.
-    ///
-    /// # Errors
-    /// As for [`Proposer::propose`].
     pub async fn propose_own(&self, op: MetaOp) -> Result<OpReply, MetaFault> {
         self.open(op).propose().await
     }
@@ -159,7 +152,6 @@ impl Proposer {
     }
 
     /// The cluster time, which measures ages in the state. It stands still while this node serves no client.
-    #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
         let applied = self.state.cluster_time();
         if applied == Timestamp::default() {
@@ -172,7 +164,6 @@ impl Proposer {
     }
 
     /// Converts a consensus error to a reply for the client.
-    #[must_use]
     pub fn fault(&self, refused: ConsensusError) -> MetaFault {
         match refused {
             ConsensusError::NotLeader(leader) => self.not_leader(leader),
@@ -219,10 +210,7 @@ fn check(request: &MetaRequest) -> Result<()> {
     check_shards(request.ops().iter().map(reported).sum())
 }
 
-/// Checks the number of shards or stripes in a request.
-///
-/// # Errors
-/// `InvalidInput` if there are too many.
+/// Checks the number of shards or stripes in a request. Fails with `InvalidInput` if there are too many.
 pub(crate) fn check_shards(count: usize) -> Result<()> {
     if count <= SHARDS_MAX {
         return Ok(());

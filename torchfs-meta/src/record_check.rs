@@ -17,9 +17,8 @@ const OPTIONS: StoreOptions = StoreOptions {
 
 /// Returns a description of every violated rule of the metadata in `directory`. The result is empty if all records are
 /// consistent. It sorts records in temporary files in that directory. Blocks the thread.
-///
-/// # Errors
-/// `Exists` if a node uses the directory, `NotFound` if it has no metadata, `Corrupt` if a record cannot be read.
+/// Fails with `Exists` if a node uses the directory, `NotFound` if it has no metadata, and `Corrupt` if a record cannot
+/// be read.
 pub fn check_records(directory: &Path) -> Result<Vec<String>> {
     let path = directory.join("state");
     if !path.exists() || !FjallEngine.exists(&path)? {

@@ -21,9 +21,8 @@ const END_OF_TIME: Timestamp = Timestamp { seconds: i64::MAX, nanos: 0 };
 
 impl MetadataServer {
     /// Makes all stripes independent of a node that is being removed.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the node is up. `Conflict` if a stripe would be lost with it; the node may then come back.
+    /// Fails with `InvalidInput` if the node is up. It also fails with `Conflict` if a stripe would be lost with it;
+    /// the node may then come back.
     pub(crate) async fn prepare_removal(&self, node: NodeId) -> Result<(), MetaFault> {
         let _turn = self.removing.acquire().await;
         let term = self.read_barrier().await?;

@@ -267,7 +267,6 @@ impl RepairPlanner {
     }
 
     /// Whether no node is storing an assigned shard.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.assigned.is_empty()
     }
@@ -290,7 +289,6 @@ impl RepairPlanner {
     }
 
     /// The stripes with too few good shards that a node has failed to restore block by block.
-    #[must_use]
     pub fn unrestored_stripes(&self) -> BTreeSet<StripeId> {
         self.unrestored.clone()
     }
@@ -310,10 +308,7 @@ impl RepairPlanner {
     }
 
     /// Fails unless the shard was assigned to the node. Otherwise, one node with bad intentions could take all shards of
-    /// a stripe.
-    ///
-    /// # Errors
-    /// `Conflict`, also if another leader has assigned the shard. It is then assigned again.
+    /// a stripe. Fails with `Conflict`, also if another leader has assigned the shard. It is then assigned again.
     pub fn check_assigned(&self, shard: ShardId, node: NodeId) -> Result<()> {
         if self.assigned.get(&shard).is_some_and(|assignment| assignment.node == node) {
             return Ok(());

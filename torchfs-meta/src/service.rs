@@ -115,7 +115,6 @@ pub struct MetadataServer {
 
 impl MetadataServer {
     /// Creates the server of a node.
-    #[must_use]
     pub fn new(
         consensus: Consensus,
         state: Arc<StateStore>,

@@ -29,7 +29,6 @@ pub struct SpaceReclaimer {
 
 impl SpaceReclaimer {
     /// Creates the reclaimer for the two stores of a node: the log, then the state.
-    #[must_use]
     pub fn new(consensus: Consensus, stores: [Arc<dyn KvStore>; 2]) -> Self {
         SpaceReclaimer { consensus, stores }
     }

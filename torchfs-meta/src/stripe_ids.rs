@@ -54,7 +54,6 @@ impl StripeIdPool {
     }
 
     /// Whether to reserve more ids in advance. A leader that has received no allocation request reserves none.
-    #[must_use]
     pub fn is_low(&self) -> bool {
         !self.runs.is_empty() && self.left() < RESERVE_AT
     }

@@ -41,32 +41,25 @@ pub enum Delivery {
 
 impl LazySource {
     /// Listings of the result have version ids if the bucket tells them.
-    #[must_use]
     pub fn new(source: &ObjectSource, part_bytes: u64) -> Self {
         let provider = source.provider.with_version_ids().unwrap_or_else(|| source.provider.clone());
         LazySource { source: ObjectSource::new(source.url(), provider), part_bytes, checksums: Arc::default() }
     }
 
     /// The source to list.
-    #[must_use]
     pub fn source(&self) -> &ObjectSource {
         &self.source
     }
 
     /// Like [`ObjectSource::read`]. In a whole part, it also verifies the parts of a multipart upload that lie inside.
     /// Late responses and stalled bodies are hedged.
-    ///
-    /// # Errors
-    /// `Stale` if the version is gone, and `Unsupported` if it is archived.
+    /// Fails with `Stale` if the version is gone, and `Unsupported` if it is archived.
     pub async fn read(&self, object: &ObjectInfo, range: Range<u64>) -> Result<Bytes> {
         self.read_range(object, range).await.map(|(bytes, _)| bytes)
     }
 
     /// Like [`LazySource::read`], for an object of several parts. The read that completes a pass verifies it, and the
     /// inner error is a mismatch.
-    ///
-    /// # Errors
-    /// Those of a read.
     pub async fn read_in_pass(&self, object: &ObjectInfo, read: PassRead) -> Result<Result<Bytes>> {
         let (bytes, lookup) = self.read_range(object, read.range()).await?;
         let verdict = Box::pin(read.finish(&bytes, &lookup)).await?;
@@ -88,9 +81,6 @@ impl LazySource {
 
     /// A verifier for all bytes of an object of several parts. `None` if it has no checksum beyond those that
     /// [reads](Self::read) of its parts verify. Finding the checksums can take a request for one byte, and a HEAD.
-    ///
-    /// # Errors
-    /// Those of a read.
     pub async fn verifier(&self, object: &ObjectInfo) -> Result<Option<ContentVerifier>> {
         if self.source.provider.checksum_use().is_none() {
             return Ok(None);
@@ -100,9 +90,6 @@ impl LazySource {
     }
 
     /// Finds out whether reads succeed, by reading one byte. Of a web server, it reads enough to recognize a page.
-    ///
-    /// # Errors
-    /// Those of a read.
     pub async fn check(&self, object: &ObjectInfo) -> Result<Delivery> {
         let (size, part_bytes) = (object.size, self.part_bytes);
         if size == 0 {
@@ -126,34 +113,27 @@ impl LazySource {
     }
 
     /// Finds out whether all mirrors behind a URL name the listed version.
-    ///
-    /// # Errors
-    /// Those of a read.
     pub async fn check_mirrors(&self, object: &ObjectInfo) -> Result<()> {
         let probe = |mut download: ObjectDownload| async move { download.start().await.map(drop) };
         try_join_all((0..MIRROR_PROBES).map(|_| self.with_download(object, 0..1, probe))).await.map(drop)
     }
 
     /// Whether only a check in a later second shows that the version of an object lasts.
-    #[must_use]
     pub fn has_present_time(&self, object: &ObjectInfo) -> bool {
         object.has_present_time
     }
 
     /// Whether its listing is a reason to [confirm](Self::confirm) an object.
-    #[must_use]
     pub fn may_be_archived(&self, object: &ObjectInfo) -> bool {
         object.may_be_archived
     }
 
     /// Whether its listing is a reason to [check](Self::check) an object.
-    #[must_use]
     pub fn is_doubtful(&self, object: &ObjectInfo) -> bool {
         object.is_archived || (self.source.is_on_web() && object.size > self.part_bytes)
     }
 
     /// Whether the Hub has hidden the hash of an object, as it does without access to a gated repository.
-    #[must_use]
     pub fn is_gated(&self, object: &ObjectInfo) -> bool {
         matches!(self.source.url().root, UrlRoot::Hub(_)) && !object.etag.bytes().all(|byte| byte.is_ascii_hexdigit())
     }

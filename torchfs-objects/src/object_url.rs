@@ -86,20 +86,17 @@ impl ObjectUrl {
     }
 
     /// Whether objects can be written there.
-    #[must_use]
     pub fn is_writable(&self) -> bool {
         matches!(self.root, UrlRoot::Bucket(..))
     }
 
     /// The local file of a list of URLs.
     #[doc(hidden)]
-    #[must_use]
     pub fn list_path(&self) -> Option<&std::path::Path> {
         (self.root == UrlRoot::List).then(|| self.path.as_ref())
     }
 
     /// The last component: at the top, the name of the bucket or repository. A list and a bare host have none.
-    #[must_use]
     pub fn name(&self) -> Option<&str> {
         match (&self.root, self.split_last().1) {
             (UrlRoot::List, _) | (UrlRoot::Web(_), "") => None,
@@ -110,19 +107,16 @@ impl ObjectUrl {
     }
 
     /// Whether the path ends with a slash. Such a URL names a prefix.
-    #[must_use]
     pub fn ends_with_slash(&self) -> bool {
         self.path.ends_with('/')
     }
 
     /// The prefix that contains this URL, or `None` at the top.
-    #[must_use]
     pub fn parent(&self) -> Option<ObjectUrl> {
         (!self.path.is_empty() && self.root != UrlRoot::List).then(|| self.with_path(self.split_last().0.to_owned()))
     }
 
     /// The URL of a key below this prefix.
-    #[must_use]
     pub fn join(&self, key: &str) -> ObjectUrl {
         self.with_path(self.prefix() + key)
     }

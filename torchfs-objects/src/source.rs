@@ -83,7 +83,6 @@ impl ObjectSource {
     }
 
     /// The prefix.
-    #[must_use]
     pub fn url(&self) -> &ObjectUrl {
         &self.url
     }

@@ -75,21 +75,18 @@ impl ObjectTarget {
     }
 
     /// The objects that are there.
-    #[must_use]
     pub fn source(&self) -> &ObjectSource {
         &self.source
     }
 
     /// The objects whose keys begin with `directory/`.
     #[doc(hidden)]
-    #[must_use]
     pub fn source_below(&self, directory: &str) -> ObjectSource {
         self.source_at(&self.source.url().join(&format!("{directory}/")))
     }
 
     /// The objects below any prefix of this bucket.
     #[doc(hidden)]
-    #[must_use]
     pub fn source_at(&self, url: &ObjectUrl) -> ObjectSource {
         ObjectSource::new(url, Arc::new(self.bucket.with_url(url)))
     }
@@ -97,7 +94,6 @@ impl ObjectTarget {
     /// Whether an object is safe under a key that was a directory a moment ago. SeaweedFS 4.18 removes empty directories
     /// in the background, and then deletes such an object. It is known after a listing.
     #[doc(hidden)]
-    #[must_use]
     pub fn can_replace_directories(&self) -> bool {
         !self.bucket.is_seaweedfs.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -150,9 +146,6 @@ impl ObjectTarget {
 
     /// Whether `etag` proves that [`upload`](Self::upload) has written the bytes that `read` supplies. That needs an ETag
     /// of MD5 hashes, as S3 gives it. For other ETags the answer is no.
-    ///
-    /// # Errors
-    /// Those of `read`.
     #[doc(hidden)]
     pub async fn is_etag_of<F, R>(&self, etag: &str, size: u64, read: F) -> Result<bool>
     where
@@ -181,9 +174,6 @@ impl ObjectTarget {
     }
 
     /// Deletes an object, if it exists.
-    ///
-    /// # Errors
-    /// The server refuses or does not answer.
     pub async fn delete(&self, key: &str) -> Result<()> {
         let delete = async {
             match self.bucket.transport.fetch(&self.bucket.request(http::Method::DELETE, key)?).await? {

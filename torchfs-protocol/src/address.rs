@@ -2,10 +2,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Returns the host and the port of an address.
-///
-/// # Errors
-/// `InvalidInput` that describes the form.
+/// Returns the host and the port of an address. The error describes the valid form.
 pub(crate) fn split_addr(addr: &str) -> Result<(&str, u16)> {
     let parts = addr.rsplit_once(':').and_then(|(host, port)| {
         let bare_host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));

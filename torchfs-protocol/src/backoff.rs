@@ -12,7 +12,6 @@ pub struct Backoff {
 
 impl Backoff {
     /// Creates pauses of at most `first`, then twice as much each time, up to `max`.
-    #[must_use]
     pub const fn new(first: Duration, max: Duration) -> Self {
         Backoff { interval: first, max }
     }

@@ -39,10 +39,7 @@ pub fn use_tasks() {
     USES_TASKS.store(true, Ordering::Relaxed);
 }
 
-/// Runs work that may block on a disk on a blocking thread.
-///
-/// # Errors
-/// Errors of the work; `Cancelled` if the runtime shuts down.
+/// Runs work that may block on a disk on a blocking thread. Fails with `Cancelled` if the runtime shuts down.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     // Each type of task costs kilobytes of code, so all callers share one.
     match spawn_erased(Box::new(move || Box::new(work()))).await {
@@ -68,9 +65,6 @@ fn spawn_boxed<T: Send + 'static>(work: BoxedWork<T>) -> JoinHandle<T> {
 }
 
 /// Runs a future that blocks on a thread of its own until it ends.
-///
-/// # Errors
-/// If the operating system cannot start a thread.
 pub fn spawn_thread(name: &str, worker: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
     if USES_TASKS.load(Ordering::Relaxed) {
         drop(tokio::spawn(worker));
@@ -80,7 +74,6 @@ pub fn spawn_thread(name: &str, worker: impl Future<Output = ()> + Send + 'stati
 }
 
 /// Waits for a future on a thread of a runtime, where tokio refuses `block_on`. Another runtime must drive its I/O.
-#[doc(hidden)]
 pub fn poll_to_end<F: Future>(future: F) -> F::Output {
     let _blocked = BlockedScope { was_blocked: IS_BLOCKED.replace(true) };
     let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
@@ -95,7 +88,6 @@ pub fn poll_to_end<F: Future>(future: F) -> F::Output {
 }
 
 /// [`tokio::task::yield_now`] for calls that may run in [`poll_to_end`].
-#[doc(hidden)]
 pub async fn yield_now() {
     if !IS_BLOCKED.get() {
         tokio::task::yield_now().await;

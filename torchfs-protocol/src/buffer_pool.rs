@@ -59,7 +59,6 @@ impl BufferPool {
 }
 
 /// Limits the bytes of unused buffers that this process keeps. Of several calls, the lowest counts.
-#[doc(hidden)]
 pub fn limit_receive_buffers(bytes: usize) {
     POOL.lock().limit(bytes);
 }
@@ -73,7 +72,6 @@ fn capacity_for(bytes: usize) -> usize {
 }
 
 /// Returns an empty buffer for at least `bytes`.
-#[must_use]
 pub fn take(bytes: usize) -> Vec<u8> {
     let mut buffer = take_idle(bytes).unwrap_or_else(|| Vec::with_capacity(capacity_for(bytes)));
     buffer.clear();
@@ -81,7 +79,6 @@ pub fn take(bytes: usize) -> Vec<u8> {
 }
 
 /// Returns a buffer of `len` zeros.
-#[must_use]
 pub fn take_zeroed(len: usize) -> Vec<u8> {
     padded(take(len), len)
 }
@@ -92,9 +89,6 @@ pub(crate) fn take_filled(len: usize) -> Vec<u8> {
 }
 
 /// Returns `len` bytes in a buffer of about that size. `write` must overwrite all of them, because they may be earlier data.
-///
-/// # Errors
-/// That of `write`.
 pub fn fill<E>(len: usize, write: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
     if !FILLED_BYTES.contains(&len) {
         let mut buffer = vec![0; len];
@@ -108,7 +102,6 @@ pub fn fill<E>(len: usize, write: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Re
 }
 
 /// Copies pieces into one buffer, which keeps none of theirs in memory.
-#[must_use]
 pub fn concat(pieces: &[impl Borrow<[u8]>]) -> Bytes {
     let len = pieces.iter().map(|piece| piece.borrow().len()).sum();
     if !FILLED_BYTES.contains(&len) {
@@ -122,7 +115,6 @@ pub fn concat(pieces: &[impl Borrow<[u8]>]) -> Bytes {
 }
 
 /// As [`concat()`], but a single piece is not copied.
-#[must_use]
 pub fn join(mut pieces: Vec<Bytes>) -> Bytes {
     if pieces.len() == 1 { pieces.swap_remove(0) } else { concat(&pieces) }
 }
@@ -145,7 +137,6 @@ pub fn release(buffer: Vec<u8>) {
 }
 
 /// Shares the content of a buffer.
-#[must_use]
 pub fn share(buffer: Vec<u8>) -> Bytes {
     if buffer.capacity() < POOLED_BYTES_MIN { buffer.into() } else { Bytes::from_owner(PooledBuffer(buffer)) }
 }

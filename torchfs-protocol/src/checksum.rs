@@ -7,16 +7,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::settings::BLOCK_BYTES;
 
 /// Returns the CRC32C of each 64 KiB block of `bytes`. The last block may be short.
-#[must_use]
 pub fn block_checksums(bytes: &[u8]) -> Vec<u32> {
     bytes.chunks(BLOCK_BYTES).map(crc32c::crc32c).collect()
 }
 
 /// Checks `bytes` (which start on a block boundary) against the checksums of their blocks.
-///
-/// # Errors
-/// [`ErrorKind::Corrupt`] naming the first block that does not match, or if the number of checksums is not the number of
-/// blocks.
+/// Fails with [`ErrorKind::Corrupt`] naming the first block that does not match, or if the number of checksums is not
+/// the number of blocks.
 pub fn verify_blocks(bytes: &[u8], checksums: &[u32]) -> Result<()> {
     if bytes.len().div_ceil(BLOCK_BYTES) != checksums.len() {
         let message = format!("{} checksums for {} bytes", checksums.len(), bytes.len());

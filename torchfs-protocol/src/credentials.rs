@@ -19,13 +19,11 @@ impl UserCredentials {
     pub const ROOT: UserCredentials = UserCredentials { uid: 0, gid: 0, groups: Vec::new() };
 
     /// Whether this is the superuser.
-    #[must_use]
     pub fn is_root(&self) -> bool {
         self.uid == 0
     }
 
     /// Whether this user may withdraw the requests of `owner`.
-    #[must_use]
     pub fn may_withdraw(&self, owner: u32) -> bool {
         self.is_root() || self.uid == owner
     }

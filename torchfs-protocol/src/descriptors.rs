@@ -7,16 +7,12 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const LIMIT_MAX: u64 = 1 << 20;
 
 /// How many descriptors this process may have open now.
-#[must_use]
 pub fn limit() -> usize {
     getrlimit(Resource::Nofile).current.map_or(LIMIT_MAX, |soft| soft.min(LIMIT_MAX)) as usize
 }
 
 /// Raises the soft limit to the hard one. Call it before nodes and mounts start. Shells and systemd set a soft limit of
 /// 1,024 for programs that use select(2), which fails with higher descriptors.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn raise_limit() -> Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(LIMIT_MAX, |hard| hard.min(LIMIT_MAX));

@@ -14,7 +14,6 @@ const SPARE_BYTES: usize = 1024;
 
 /// Returns the alignment that O_DIRECT requires for addresses, offsets and lengths. `None` if the kernel does not
 /// report it or the file does not support it.
-#[must_use]
 pub fn direct_alignment(file: &File) -> Option<usize> {
     let stat = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
     let align = stat.stx_dio_mem_align.max(stat.stx_dio_offset_align) as usize;
@@ -30,7 +29,6 @@ pub struct AlignedBuffer {
 
 impl AlignedBuffer {
     /// Returns a buffer of `len` bytes. It may hold earlier data, so the caller overwrites all that it uses.
-    #[must_use]
     pub fn take(len: usize) -> Self {
         let memory = take_filled(ALIGN_BYTES + len + SPARE_BYTES);
         let start = memory.as_ptr().align_offset(ALIGN_BYTES);
@@ -50,7 +48,6 @@ impl AlignedBuffer {
     }
 
     /// Shares the content. A small part of a buffer is copied, so that it does not keep the rest in memory.
-    #[must_use]
     pub fn into_bytes(self) -> Bytes {
         let is_small_part = self.len() < POOLED_BYTES_MIN.min(self.memory.0.capacity() / 2);
         if is_small_part { Bytes::copy_from_slice(&self) } else { Bytes::from_owner(self) }

@@ -38,14 +38,12 @@ pub struct DiskMonitor {
 
 impl DiskMonitor {
     /// Creates a monitor for the disk of `directory`. The disk has failed if a probe takes longer than `deadline`.
-    #[must_use]
     pub fn new(directory: &Path, deadline: Duration) -> Self {
         let (failure, _) = watch::channel(None);
         DiskMonitor { path: directory.join(PROBE_FILE), deadline, suspicion: Notify::new(), failure }
     }
 
     /// Returns the error of the last probe, if it failed.
-    #[must_use]
     pub fn failure(&self) -> Option<Error> {
         self.failure.borrow().clone()
     }
@@ -69,10 +67,7 @@ impl DiskMonitor {
         self.suspicion.notify_one();
     }
 
-    /// Probes the disk now. Blocks the thread.
-    ///
-    /// # Errors
-    /// The error of the operating system. A full disk is no error.
+    /// Probes the disk now. Blocks the thread. A full disk is no error.
     pub fn probe(&self) -> Result<()> {
         match self.write_and_read().io(|| format!("write and read {}", self.path.display())) {
             Err(error) if error.kind() == ErrorKind::NoSpace => Ok(()),

@@ -75,13 +75,11 @@ pub enum ErrorKind {
 
 impl ErrorKind {
     /// Whether the same request may succeed later without any action by the caller.
-    #[must_use]
     pub fn is_transient(self) -> bool {
         matches!(self, ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Conflict)
     }
 
     /// The errno that a system call returns for this failure.
-    #[must_use]
     pub fn errno(self) -> i32 {
         let errno = match self {
             ErrorKind::NotFound => Errno::NOENT,
@@ -121,7 +119,6 @@ impl ErrorKind {
 /// Tells failures of one [`ErrorKind`] apart. Earlier releases cannot decode a new kind, so a new failure is a new detail.
 /// Only the extended service of metadata sends it; other peers get the kind and the text. The encoding depends on the
 /// order of the variants.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ErrorDetail {
     /// `Unavailable`: see [`Error::is_busy`].
@@ -133,7 +130,6 @@ pub enum ErrorDetail {
 }
 
 /// How far a connection came to a peer that has neither answered nor refused. It is never sent.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerSilence {
     /// Nothing has accepted it in time. The address may be wrong.
@@ -207,98 +203,78 @@ impl Error {
     }
 
     /// The kind of the failure.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
     /// Whether a node refused the request because it has too many others. The node works and has done nothing. Repeat
     /// the request after a pause.
-    #[must_use]
     pub fn is_busy(&self) -> bool {
         self.0.detail == Some(ErrorDetail::Busy)
     }
 
     /// Whether the change would exceed the quota of a directory. The kind is [`ErrorKind::NoSpace`].
-    #[must_use]
     pub fn is_over_quota(&self) -> bool {
         self.0.kind == ErrorKind::NoSpace && self.0.detail == Some(ErrorDetail::Quota)
     }
 
     /// Whether no attempt of the request has taken effect, and none will. The kind does not tell: a node may reject the
     /// retry of a change that was applied. Only the state machine checks the quota of a change, and it stores its response.
-    #[doc(hidden)]
-    #[must_use]
     pub fn is_refusal(&self) -> bool {
         matches!(self.0.detail, Some(ErrorDetail::Refused | ErrorDetail::Quota))
     }
 
     /// Makes it a [refusal](Error::is_refusal), unless it has another detail.
-    #[doc(hidden)]
-    #[must_use]
     pub fn into_refusal(mut self) -> Self {
         self.0.detail.get_or_insert(ErrorDetail::Refused);
         self
     }
 
     /// The errno that a system call returns for this failure: that of its kind, or EDQUOT.
-    #[must_use]
     pub fn errno(&self) -> i32 {
         if self.is_over_quota() { Errno::DQUOT.raw_os_error() } else { self.kind().errno() }
     }
 
     /// What is known beyond the kind.
-    #[doc(hidden)]
-    #[must_use]
     pub fn detail(&self) -> Option<ErrorDetail> {
         self.0.detail
     }
 
     /// Replaces the detail.
-    #[doc(hidden)]
-    #[must_use]
     pub fn with_detail(mut self, detail: Option<ErrorDetail>) -> Self {
         self.0.detail = detail;
         self
     }
 
     /// Set if a connection has failed because its peer may be slow.
-    #[doc(hidden)]
-    #[must_use]
     pub fn silence(&self) -> Option<PeerSilence> {
         self.0.silence
     }
 
     /// Replaces the [silence](Error::silence).
-    #[doc(hidden)]
-    #[must_use]
     pub fn with_silence(mut self, silence: impl Into<Option<PeerSilence>>) -> Self {
         self.0.silence = silence.into();
         self
     }
 
     /// The errno of the local operating system that caused the failure. Errors from other machines have none.
-    #[must_use]
     pub fn os_error(&self) -> Option<i32> {
         self.0.source.as_ref()?.downcast_ref::<io::Error>()?.raw_os_error()
     }
 
     /// Whether this process or this machine has too many open files (EMFILE, ENFILE). That says nothing about the file or
     /// its disk, and the operation may succeed later.
-    #[must_use]
     pub fn is_out_of_descriptors(&self) -> bool {
         matches!(self.os_error().map(Errno::from_raw_os_error), Some(Errno::MFILE | Errno::NFILE))
     }
 
     /// Puts `context` in front of the message.
-    #[must_use]
     pub fn context(mut self, context: impl fmt::Display) -> Self {
         self.0.message = format!("{context}: {}", self.0.message);
         self
     }
 
     /// Changes the kind and keeps the text.
-    #[must_use]
     pub fn with_kind(mut self, kind: ErrorKind) -> Self {
         self.0.kind = kind;
         self
@@ -369,9 +345,6 @@ impl<'de> Deserialize<'de> for Error {
 /// Adds the failed operation to an error.
 pub trait Context<T> {
     /// Puts `what()` in front of the error's message.
-    ///
-    /// # Errors
-    /// The error of `self`, if it is one.
     fn context<D: fmt::Display>(self, what: impl FnOnce() -> D) -> Result<T>;
 }
 
@@ -384,9 +357,6 @@ impl<T> Context<T> for Result<T> {
 /// Converts a result of the operating system.
 pub trait IoContext<T> {
     /// See [`Error::io`].
-    ///
-    /// # Errors
-    /// The error of `self`, if it is one.
     fn io<D: fmt::Display>(self, what: impl FnOnce() -> D) -> Result<T>;
 }
 
@@ -397,12 +367,8 @@ impl<T, E: Into<io::Error>> IoContext<T> for std::result::Result<T, E> {
 }
 
 /// For results where a missing file or name is no error.
-#[doc(hidden)]
 pub trait IfFound<T> {
     /// Turns [`ErrorKind::NotFound`] into `None`.
-    ///
-    /// # Errors
-    /// All other errors.
     fn if_found(self) -> Result<Option<T>>;
 }
 

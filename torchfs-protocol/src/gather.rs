@@ -72,9 +72,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
 
     /// Serves an item, alone or in a batch. Dropping this future cancels an item that still
     /// waits in the queue; otherwise the item is served all the same.
-    ///
-    /// # Errors
-    /// The answer to the item. `Timeout` if there is no answer in time; the outcome is then unknown. `Cancelled` if the
+    /// Fails with `Timeout` if no response arrives in time: the outcome is then unknown. Fails with `Cancelled` if the
     /// runtime shuts down.
     pub async fn ask(&self, item: I) -> Result<O> {
         let (sender, answer) = oneshot::channel();

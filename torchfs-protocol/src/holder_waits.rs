@@ -24,13 +24,11 @@ const REPORTED_AFTER: Duration = Duration::from_secs(2);
 const REFUSAL_GAP_MAX: Duration = Duration::from_secs(5);
 
 /// The error of a request that needs a delegated directory. Clients repeat the request.
-#[must_use]
 pub fn blocked_error(directory: InodeId, holder: &str) -> Error {
     Error::new(ErrorKind::Unavailable, format!("{ERROR_START}{directory}{NAME_START}{holder}"))
 }
 
 /// The holder that an error names; `None` if it is not from [`blocked_error`].
-#[must_use]
 pub fn blocking_holder(error: &Error) -> Option<String> {
     let text = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout).then(|| error.to_string())?;
     let (_, rest) = text.split_once(ERROR_START)?;

@@ -39,7 +39,6 @@ pub type RuntimeCall<F> = Either<RuntimeBound<F>, Ready<<F as Future>::Output>>;
 
 impl HomeRuntime {
     /// The runtime of this thread. If it has none, each call uses the runtime of its caller.
-    #[must_use]
     pub fn current() -> HomeRuntime {
         HomeRuntime(Handle::try_current().ok().map(|handle| {
             let sentinel = AbortOnDropHandle::new(handle.spawn(std::future::pending()));
@@ -63,9 +62,6 @@ impl HomeRuntime {
     }
 
     /// Fails in a process that has inherited the runtime.
-    ///
-    /// # Errors
-    /// `InvalidInput`.
     pub fn check_process(&self) -> Result<()> {
         match self.0.as_ref().map(|home| home.process) {
             Some(process) if process != std::process::id() => Err(Error::new(

@@ -87,7 +87,6 @@ macro_rules! random_id {
     ($name:ident) => {
         impl $name {
             /// Returns a random id. Duplicates are negligibly improbable.
-            #[must_use]
             pub fn random() -> Self {
                 Self(rand::random())
             }
@@ -130,35 +129,28 @@ const BARE_RANGES_INDEX: u8 = 64;
 impl ShardId {
     /// Names this shard in a read that returns exactly its range, unverified and without checksums or a proof. After any
     /// error, a read of proven chunks tells the reason.
-    #[doc(hidden)]
-    #[must_use]
     pub fn bare_ranges(self) -> ShardId {
         ShardId { index: self.index | BARE_RANGES_INDEX, ..self }
     }
 
     /// Returns the shard whose [bare ranges](ShardId::bare_ranges) this id names. `None` for any other id.
-    #[doc(hidden)]
-    #[must_use]
     pub fn bare_shard(self) -> Option<ShardId> {
         let index = self.index.checked_sub(BARE_RANGES_INDEX).filter(|_| !self.is_reserved())?;
         Some(ShardId { index, ..self })
     }
 
     /// Names this shard in a read that returns chunks with their [Merkle proof](crate::integrity).
-    #[must_use]
     pub fn proven_chunks(self) -> ShardId {
         ShardId { index: self.index | PROVEN_CHUNKS_INDEX, ..self }
     }
 
     /// Returns the shard whose [proven chunks](ShardId::proven_chunks) this id names. `None` for any other id.
-    #[must_use]
     pub fn proven_shard(self) -> Option<ShardId> {
         let index = self.index.checked_sub(PROVEN_CHUNKS_INDEX)?;
         Some(ShardId { index, ..self })
     }
 
     /// Whether nodes refuse to store a shard with this id.
-    #[must_use]
     pub fn is_reserved(self) -> bool {
         self.index >= RESERVED_INDEX
     }
@@ -213,13 +205,11 @@ pub struct FileKey {
 
 impl FileKey {
     /// Names a version of the file with this number.
-    #[must_use]
     pub const fn new(id: u64, version: u64) -> Self {
         FileKey { ino: InodeId(id), version: Version(version) }
     }
 
     /// The number of the file.
-    #[must_use]
     pub const fn id(self) -> u64 {
         self.ino.0
     }

@@ -10,17 +10,14 @@
 #[cfg(feature = "network")]
 mod file_hashes;
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub mod pages;
 mod proof;
 mod read_key;
 
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub use file_hashes::{FileHash, FileHashes};
 #[cfg(feature = "network")]
 pub(crate) use proof::prove;
-#[doc(hidden)]
 pub use read_key::ReadKey;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -72,21 +69,16 @@ impl fmt::Debug for ShardHash {
 
 impl ShardHash {
     /// Computes the hash of a whole shard.
-    #[must_use]
     pub fn of(shard: &[u8]) -> Self {
         ShardHash(blake3::hash(shard).into())
     }
 
     /// The bytes of the hash.
-    #[doc(hidden)]
-    #[must_use]
     pub fn to_bytes(self) -> [u8; HASH_BYTES] {
         self.0
     }
 
     /// Computes the hash of a shard from its [`block_hashes`]. `None` for a shard of one block, which has none.
-    #[doc(hidden)]
-    #[must_use]
     pub fn of_block_hashes(block_hashes: &[u8]) -> Option<Self> {
         let (hashes, _) = block_hashes.as_chunks::<HASH_BYTES>();
         // The length of the last block shapes the tree only inside that block.
@@ -95,9 +87,7 @@ impl ShardHash {
 
     /// Verifies whole blocks of a shard of `shard_bytes` bytes. They begin at `offset`, a multiple of 64 KiB.
     /// `block_hashes` is the result of [`block_hashes`]. It is not needed for a whole shard.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`] if the blocks or the block hashes do not belong to the shard with this hash.
+    /// Fails with [`ErrorKind::Corrupt`] if the blocks or the block hashes do not belong to the shard with this hash.
     pub fn verify(&self, shard_bytes: usize, offset: usize, blocks: &[u8], block_hashes: &[u8]) -> Result<()> {
         if offset == 0 && blocks.len() == shard_bytes {
             let is_same = ShardHash::of(blocks) == *self;
@@ -120,13 +110,11 @@ fn altered(what: &str) -> Error {
 }
 
 /// Returns the hash of each block of a shard, one after the other. Empty for a shard of one block.
-#[must_use]
 pub fn block_hashes(shard: &[u8]) -> Vec<u8> {
     if shard.len() <= BLOCK_BYTES { Vec::new() } else { chaining_values(0, shard).flatten().collect() }
 }
 
 /// Length of the block hashes of a shard in bytes.
-#[must_use]
 pub fn block_hashes_len(shard_bytes: usize) -> usize {
     if shard_bytes <= BLOCK_BYTES { 0 } else { shard_bytes.div_ceil(BLOCK_BYTES) * HASH_BYTES }
 }

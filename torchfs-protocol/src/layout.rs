@@ -44,17 +44,13 @@ impl Profile {
     pub const DEFAULT: Profile = Profile { codec: Codec::Gf8, data: 4, parity: 2 };
 
     /// Creates an erasure code with the default codec.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
+    /// Fails with [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
     pub fn new(data: u8, parity: u8) -> Result<Self> {
         Profile { codec: Codec::Gf8, data, parity }.checked()
     }
 
     /// Returns the erasure code if it is valid.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
+    /// Fails with [`ErrorKind::InvalidInput`] unless k ≥ 1, m ≥ 1 and k+m ≤ 64.
     pub fn checked(self) -> Result<Self> {
         if self.data >= 1 && self.parity >= 1 && self.shards() <= SHARDS_MAX {
             return Ok(self);
@@ -65,13 +61,11 @@ impl Profile {
     }
 
     /// k+m.
-    #[must_use]
     pub fn shards(self) -> usize {
         usize::from(self.data) + usize::from(self.parity)
     }
 
     /// Maximum data bytes in one stripe: k shards of 4 MiB.
-    #[must_use]
     pub fn stripe_bytes_max(self) -> u64 {
         u64::from(self.data) * SHARD_BYTES_MAX as u64
     }
@@ -124,7 +118,6 @@ impl StripeShape {
     ///
     /// # Panics
     /// If `data_bytes` is 0 or more than [`Profile::stripe_bytes_max`].
-    #[must_use]
     pub fn for_content(profile: Profile, data_bytes: u64) -> Self {
         assert!(
             (1..=profile.stripe_bytes_max()).contains(&data_bytes),
@@ -136,9 +129,6 @@ impl StripeShape {
     }
 
     /// Returns the shape if it is valid. Call it on every shape from the wire.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`].
     pub fn checked(self) -> Result<Self> {
         self.profile.checked()?;
         let fits = self.data_bytes >= 1
@@ -153,7 +143,6 @@ impl StripeShape {
     }
 
     /// Bytes stored in shard `index`; 0 for a data shard past the content, which does not exist.
-    #[must_use]
     pub fn shard_len(&self, index: usize) -> usize {
         if index >= usize::from(self.profile.data) {
             return if index < self.profile.shards() { self.shard_bytes as usize } else { 0 };
@@ -168,14 +157,12 @@ impl StripeShape {
     }
 
     /// The bytes of the stripe that data shard `index` holds.
-    #[must_use]
     pub fn data_range(&self, index: usize) -> Range<u32> {
         let start = index as u32 * self.shard_bytes;
         start..start + self.shard_len(index) as u32
     }
 
     /// Bytes on disk over all nodes, without headers.
-    #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         u64::from(self.data_bytes) + u64::from(self.profile.parity) * u64::from(self.shard_bytes)
     }
@@ -184,7 +171,6 @@ impl StripeShape {
     ///
     /// # Panics
     /// If the range reaches past `data_bytes`.
-    #[must_use]
     pub fn covering(&self, range: Range<u32>) -> Vec<ShardRange> {
         assert!(range.end <= self.data_bytes, "range {range:?} of a stripe of {} bytes", self.data_bytes);
         let mut pieces = Vec::new();
@@ -210,13 +196,11 @@ pub struct ShardRange {
 }
 
 /// Widens `range` to whole blocks, but not past `len`. Checksums can be verified only on whole blocks.
-#[must_use]
 pub fn widen_to_blocks(range: &Range<u32>, len: u32) -> Range<u32> {
     widen(range, BLOCK_BYTES as u32, len)
 }
 
 /// Widens `range` to whole chunks, but not past `len`. [Merkle proofs](crate::integrity) exist only for whole chunks.
-#[must_use]
 pub fn widen_to_chunks(range: &Range<u32>, len: u32) -> Range<u32> {
     widen(range, HASH_CHUNK_BYTES as u32, len)
 }
@@ -240,13 +224,11 @@ pub struct Extent {
 
 impl Extent {
     /// Its end in the file.
-    #[must_use]
     pub fn end(&self) -> u64 {
         self.offset + u64::from(self.len)
     }
 
     /// Returns the part inside `range` of the file, if any.
-    #[must_use]
     pub fn slice(&self, range: &Range<u64>) -> Option<Extent> {
         let start = self.offset.max(range.start);
         let end = self.end().min(range.end);
@@ -272,7 +254,6 @@ pub struct ExtentMap(Vec<Extent>);
 
 impl ExtentMap {
     /// Creates a map from extents in any order. Later extents replace earlier ones.
-    #[must_use]
     pub fn new(extents: impl IntoIterator<Item = Extent>) -> Self {
         let mut map = ExtentMap::default();
         for extent in extents {
@@ -282,19 +263,16 @@ impl ExtentMap {
     }
 
     /// The extents in file order.
-    #[must_use]
     pub fn extents(&self) -> &[Extent] {
         &self.0
     }
 
     /// Whether there are no extents: the file is empty or a single hole.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The end of the last extent; 0 if there is none.
-    #[must_use]
     pub fn end(&self) -> u64 {
         self.0.last().map_or(0, Extent::end)
     }

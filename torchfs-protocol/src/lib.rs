@@ -19,14 +19,12 @@ pub mod backoff;
 #[cfg(feature = "runtime")]
 pub mod blocking;
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub mod buffer_pool;
 pub mod checksum;
 pub mod credentials;
 #[cfg(feature = "runtime")]
 pub mod descriptors;
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub mod direct_io;
 #[cfg(feature = "runtime")]
 pub mod disk_monitor;
@@ -36,13 +34,10 @@ pub mod external_sort;
 #[cfg(feature = "network")]
 pub mod gather;
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub mod group;
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub mod holder_waits;
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub mod home_runtime;
 pub mod ids;
 pub mod integrity;
@@ -64,33 +59,27 @@ mod payload;
 pub mod placement;
 #[cfg(feature = "runtime")]
 pub mod private_dir;
-#[doc(hidden)]
 pub mod process_limit;
 #[cfg(feature = "network")]
 pub mod rpc;
 #[cfg(feature = "network")]
 pub mod security;
 #[cfg(feature = "runtime")]
-#[doc(hidden)]
 pub mod serial;
 pub mod settings;
 #[cfg(feature = "network")]
 pub mod shard;
 #[cfg(feature = "network")]
-#[doc(hidden)]
 pub mod share;
 #[cfg(feature = "network")]
 pub mod spool;
 pub mod text;
-#[doc(hidden)]
 pub mod text_file;
 #[cfg(feature = "runtime")]
 pub mod waits;
 
 pub use credentials::UserCredentials;
-#[doc(hidden)]
-pub use error::IfFound;
-pub use error::{Context, Error, ErrorKind, IoContext, Result};
+pub use error::{Context, Error, ErrorKind, IfFound, IoContext, Result};
 pub use ids::{
     ClientId, ClusterId, FileKey, InodeId, MapVersion, MetaId, NodeId, NodeUuid, RequestId, ShardId, StripeId, Version,
 };

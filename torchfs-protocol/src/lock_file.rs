@@ -21,9 +21,7 @@ const PREDECESSOR_DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Locks a data directory until the returned file is closed. Blocks the thread while another process holds the lock.
-///
-/// # Errors
-/// [`ErrorKind::Exists`] if another process still uses the directory after five seconds. The error of the operating system.
+/// Fails with [`ErrorKind::Exists`] if another process still uses the directory after five seconds.
 pub fn lock_directory(directory: &Path) -> Result<File> {
     lock_within(directory, PREDECESSOR_DEADLINE)
 }

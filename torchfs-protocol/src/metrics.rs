@@ -174,7 +174,6 @@ pub struct InstanceCounter {
 
 impl InstanceCounter {
     /// A counter that starts at 0.
-    #[must_use]
     pub fn new(metric: &Counter) -> Self {
         InstanceCounter { events: AtomicU64::new(0), metric: metric.clone() }
     }
@@ -186,7 +185,6 @@ impl InstanceCounter {
     }
 
     /// The number of events of this instance.
-    #[must_use]
     pub fn get(&self) -> u64 {
         self.events.load(Ordering::Relaxed)
     }

@@ -80,7 +80,6 @@ pub(crate) static ANSWERED_REQUESTS: LazyLock<Arc<RequestCounters>> = LazyLock::
 });
 
 /// Counts a request as in flight until it is dropped.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct InFlight<'a>(&'a AtomicU64);
 
@@ -100,7 +99,6 @@ impl Drop for InFlight<'_> {
 
 impl RequestCounters {
     /// The requests that a client sends.
-    #[must_use]
     pub fn of_client() -> Self {
         let bytes: [&Counter; 2] = [&CLIENT_READ_BYTES, &CLIENT_WRITTEN_BYTES];
         RequestCounters::new(&CLIENT_REQUEST_SECONDS, &CLIENT_REQUEST_FAILURES, bytes)
@@ -153,14 +151,11 @@ impl RequestCounters {
     }
 
     /// The bytes that were read from storage nodes so far, and those that were written.
-    #[doc(hidden)]
-    #[must_use]
     pub fn storage_bytes(&self) -> [u64; 2] {
         self.own_bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed))
     }
 
     /// Returns the statistics so far.
-    #[must_use]
     pub fn stats(&self) -> RequestStats {
         RequestStats {
             in_flight: self.in_flight.load(Ordering::Relaxed),

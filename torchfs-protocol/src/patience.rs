@@ -42,19 +42,16 @@ struct StorageWait(Arc<Mutex<StorageOutage>>);
 
 impl Patience {
     /// Operations fail after `limit`. With [`Duration::MAX`] they wait until the cluster answers.
-    #[must_use]
     pub fn new(limit: Duration) -> Self {
         Patience { limit: Arc::new(limit.into()), ..Patience::default() }
     }
 
     /// The limit for whole operations, if there is one.
-    #[must_use]
     pub fn limit(&self) -> Option<Duration> {
         self.limit.get().copied()
     }
 
     /// Gives later operations this limit, unless there is one.
-    #[doc(hidden)]
     pub fn default_to(&self, limit: Duration) {
         self.limit.get_or_init(|| limit);
     }
@@ -65,14 +62,11 @@ impl Patience {
     }
 
     /// How long operations have been waiting for storage nodes; `None` if none waits.
-    #[must_use]
     pub fn storage_outage(&self) -> Option<Duration> {
         lock(&self.storage).since.map(|since| since.elapsed())
     }
 
     /// The holder of a delegation for which operations wait, and for how long they have.
-    #[doc(hidden)]
-    #[must_use]
     pub fn awaited_holder(&self) -> Option<(String, Duration)> {
         self.holders.lock().longest()
     }
@@ -104,15 +98,12 @@ impl Patience {
     }
 
     /// Whether an attempt that failed with this error is repeated.
-    #[must_use]
     pub fn repeats_after(&self, error: &Error) -> bool {
         self.limit().is_some() && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
     /// Repeats `attempt` while it fails because the nodes of `cause` do not answer.
-    ///
-    /// # Errors
-    /// The first other error, or `Timeout` at the limit.
+    /// Fails with the first other error, or with `Timeout` at the limit.
     pub async fn repeat<T, F>(&self, cause: WaitCause, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

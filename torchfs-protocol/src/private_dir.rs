@@ -15,7 +15,7 @@ const PRIVATE: u32 = 0o700;
 
 /// Creates a directory that only its owner may enter, with missing parents. Returns `true` if it is new.
 ///
-/// # Errors
+/// Fails with:
 /// - `NotDirectory` if the path is a file.
 /// - `InvalidInput` for a directory that is shared on purpose, like /tmp.
 /// - `PermissionDenied` if the directory belongs to another user. For root, also if a parent does.
@@ -56,9 +56,6 @@ pub fn make_private(directory: &Path) -> Result<bool> {
 
 /// Removes all access of other users, which an operator or an earlier release may have granted. Use it only for a
 /// directory with nothing but files of this program.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn restrict(directory: &Path) -> Result<()> {
     let found = std::fs::metadata(directory).io(|| format!("stat {}", directory.display()))?;
     let mode = found.mode() & 0o7777;
@@ -124,9 +121,6 @@ fn check_owner(place: &Path) -> Result<Metadata> {
 
 /// Returns the name of a foreign file in a directory. A program that is about to fill the directory must refuse it
 /// then. `is_ours` recognises the program's own names. The `lost+found` of a new file system is never foreign.
-///
-/// # Errors
-/// If the directory cannot be listed.
 pub fn foreign_entry(directory: &Path, is_ours: impl Fn(&OsStr) -> bool) -> Result<Option<String>> {
     let what = || format!("list {}", directory.display());
     for entry in std::fs::read_dir(directory).io(what)? {
@@ -139,9 +133,6 @@ pub fn foreign_entry(directory: &Path, is_ours: impl Fn(&OsStr) -> bool) -> Resu
 }
 
 /// The paths in a directory, sorted. A missing directory has none.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let what = || format!("list {}", directory.display());
     let entries = std::fs::read_dir(directory).io(what).if_found()?.into_iter().flatten();
@@ -151,25 +142,16 @@ pub fn list(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// As [`list`], but only the paths with this extension.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn list_with_extension(directory: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     Ok(list(directory)?.into_iter().filter(|path| path.extension().is_some_and(|found| found == extension)).collect())
 }
 
 /// Removes a file. A missing file is no error.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn remove_file(path: &Path) -> Result<()> {
     std::fs::remove_file(path).io(|| format!("remove {}", path.display())).if_found().map(drop)
 }
 
-/// Reads a file of at most `bytes_max` bytes; `None` if it is missing.
-///
-/// # Errors
-/// If it is larger; the error of the operating system.
+/// Reads a file of at most `bytes_max` bytes; `None` if it is missing. Fails if it is larger.
 pub fn read_bounded(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
     let read = |found: Metadata| {
         if found.len() <= bytes_max { std::fs::read(path) } else { Err(std::io::ErrorKind::FileTooLarge.into()) }
@@ -178,26 +160,17 @@ pub fn read_bounded(path: &Path, bytes_max: u64) -> Result<Option<Vec<u8>>> {
 }
 
 /// Reads a file of text, also as an editor has saved it; `None` if it is missing.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn read_text(path: &Path) -> Result<Option<String>> {
     let text = std::fs::read(path).and_then(|bytes| std::io::read_to_string(&crate::text_file::decode_text(bytes)[..]));
     text.io(|| format!("read {}", path.display())).if_found()
 }
 
 /// Makes the names in a directory durable: fsync(2).
-///
-/// # Errors
-/// The error of the operating system.
 pub fn sync(directory: &Path) -> Result<()> {
     File::open(directory).and_then(|directory| directory.sync_all()).io(|| format!("fsync {}", directory.display()))
 }
 
 /// Renames a synced file to its final name, and makes the name durable.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn publish(aside: &Path, path: &Path) -> Result<()> {
     std::fs::rename(aside, path).io(|| format!("rename {} to {}", aside.display(), path.display()))?;
     sync(path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new(".")))
@@ -205,9 +178,6 @@ pub fn publish(aside: &Path, path: &Path) -> Result<()> {
 
 /// Replaces a file atomically: afterwards it has either the old or the new content. Once this has returned, the new
 /// content is durable. It is first written to `aside`, which may remain after a failure.
-///
-/// # Errors
-/// The error of the operating system.
 pub fn replace_file(path: &Path, aside: &Path, bytes: &[u8]) -> Result<()> {
     let write = || {
         let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(aside)?;

@@ -17,7 +17,6 @@ pub struct ProcessLimit {
 
 impl ProcessLimit {
     /// Reads it from `proc` and the mounted cgroups below `root`. A file that is missing sets no limit.
-    #[must_use]
     pub fn read(root: &Path) -> Option<ProcessLimit> {
         let machine = field(&root.join("proc/meminfo"), "MemTotal:").map(|kilobytes| kilobytes * 1024);
         let cgroup = cgroup_directories(root).iter().filter_map(|directory| limit_of(directory)).min();
@@ -27,7 +26,6 @@ impl ProcessLimit {
 }
 
 /// The file whose line `oom_kill` counts the kills for memory in the cgroup of this process, or else on its machine.
-#[must_use]
 pub fn memory_kills_file(root: &Path) -> PathBuf {
     let in_group = |directory: &PathBuf| ["memory.events", "memory.oom_control"].map(|name| directory.join(name));
     let files: Vec<_> = cgroup_directories(root).iter().flat_map(in_group).collect();

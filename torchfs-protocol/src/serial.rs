@@ -26,7 +26,6 @@ pub struct SerialTime {
 }
 
 /// The totals by name. `None` unless they are measured.
-#[must_use]
 pub fn serial_times() -> Option<BTreeMap<String, SerialTime>> {
     IS_MEASURED.then(|| TIMES.lock().clone())
 }

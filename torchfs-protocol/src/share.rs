@@ -12,7 +12,6 @@ use std::sync::{Arc, Weak};
 pub type ShareOwner = Option<TokenId>;
 
 /// Whether an owner may grow to `own` places, when all owners together then have `all`.
-#[must_use]
 pub fn fits_share(limit: usize, own: usize, all: usize) -> bool {
     own + all <= 2 * limit
 }
@@ -38,7 +37,7 @@ pub struct SharePermit {
 }
 
 impl SharedLimit {
-    #[must_use]
+    /// A limit of `limit` permits for all owners together.
     pub fn new(limit: usize) -> Self {
         SharedLimit { limit, taken: Arc::default() }
     }

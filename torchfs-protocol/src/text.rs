@@ -5,14 +5,12 @@ use std::os::unix::ffi::OsStrExt;
 
 /// Whether a terminal acts on a character instead of showing it: C0 and C1 controls, line separators, and the marks that
 /// change the direction of text.
-#[must_use]
 pub fn controls_terminal(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Converts bytes to text for messages: invalid UTF-8 is replaced, characters that control a terminal are escaped.
-#[must_use]
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for c in String::from_utf8_lossy(bytes).chars() {
@@ -28,13 +26,11 @@ pub fn printable(bytes: &[u8]) -> String {
 /// assert_eq!(shell_quoted("/data"), "/data");
 /// assert_eq!(shell_quoted("/a;echo b"), "'/a;echo b'");
 /// ```
-#[must_use]
 pub fn shell_quoted(argument: impl AsRef<OsStr>) -> String {
     shell_quoted_bytes(argument.as_ref().as_bytes())
 }
 
 /// [`shell_quoted`] for bytes. Characters that control a terminal and invalid UTF-8 become `$'\n'` or `$'\377'`.
-#[must_use]
 pub fn shell_quoted_bytes(argument: &[u8]) -> String {
     let plain = |c: char| c.is_alphanumeric() || "+,-./:=@_%".contains(c);
     if let Ok(text) = std::str::from_utf8(argument)

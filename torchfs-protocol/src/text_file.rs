@@ -4,13 +4,11 @@ const MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Returns text as UTF-8 without a byte order mark, with lines that end in LF. It may be in UTF-16 or UTF-32, and its
 /// lines may end in CR or CR LF. Bytes of other encodings stay, so they spoil only their own line.
-#[must_use]
 pub fn decode_text(bytes: Vec<u8>) -> Vec<u8> {
     with_line_feeds(narrowed(bytes), b'\n')
 }
 
 /// Decodes a list of paths like other text. A name may contain CR, so that ends a line only in a file without LF.
-#[must_use]
 pub fn decode_paths(bytes: Vec<u8>) -> Vec<u8> {
     let text = narrowed(bytes);
     let lone_return = if text.contains(&b'\n') { b'\r' } else { b'\n' };
@@ -18,7 +16,6 @@ pub fn decode_paths(bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Whether text has a byte order mark, or is in UTF-16 or UTF-32.
-#[must_use]
 pub fn is_marked_or_wide(bytes: &[u8]) -> bool {
     bytes.starts_with(MARK) || wide_encoding(bytes).is_some()
 }
@@ -51,7 +48,6 @@ fn with_line_feeds(mut text: Vec<u8>, lone_return: u8) -> Vec<u8> {
 }
 
 /// Like [`decode_text`], with U+FFFD for bytes that are not UTF-8.
-#[must_use]
 pub fn decode_lossy(bytes: Vec<u8>) -> String {
     String::from_utf8(decode_text(bytes)).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }

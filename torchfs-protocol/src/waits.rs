@@ -45,13 +45,11 @@ pub struct ReadPriority {
 
 impl ReadPriority {
     /// The priority of reads that no reader waits for yet: readahead, prefetching and background work.
-    #[must_use]
     pub fn prefetch() -> Self {
         ReadPriority { is_raised: Some(Arc::default()) }
     }
 
     /// The priority of the enclosing [`ReadPriority::scope`]. Outside of one, a reader waits.
-    #[must_use]
     pub fn current() -> Self {
         PRIORITY.try_with(Clone::clone).unwrap_or(ReadPriority { is_raised: None })
     }
@@ -69,14 +67,11 @@ impl ReadPriority {
     }
 
     /// Whether the reads began before a reader needed them.
-    #[doc(hidden)]
-    #[must_use]
     pub fn is_prefetch(&self) -> bool {
         self.is_raised.is_some()
     }
 
     /// Whether a reader waits.
-    #[must_use]
     pub fn is_waited_for(&self) -> bool {
         self.is_raised.as_ref().is_none_or(|is_raised| is_raised.load(Ordering::Relaxed))
     }

@@ -31,9 +31,7 @@ pub(crate) struct AccessKey {
 impl AccessKeys {
     /// Reads a file of keys. A missing file is created with one random key, and only its owner may read it. A gateway
     /// with these keys follows later changes of the file.
-    ///
-    /// # Errors
-    /// `InvalidInput` with the number of a wrong line, or for a file without keys; errors of the file.
+    /// Fails with `InvalidInput` with the number of a wrong line, or for a file without keys.
     pub fn load_or_create(path: &Path) -> Result<AccessKeys> {
         let text = match private_dir::read_bounded(path, FILE_BYTES_MAX)? {
             Some(bytes) => text_file::decode_lossy(bytes),
@@ -59,9 +57,7 @@ impl AccessKeys {
     }
 
     /// The secret that a running gateway with this file accepts for an id.
-    ///
-    /// # Errors
-    /// `NotFound` without the file, or without a valid line for the id.
+    /// Fails with `NotFound` without the file, or without a valid line for the id.
     #[doc(hidden)]
     pub fn read_secret(path: &Path, id: &str) -> Result<String> {
         let missing = |what: &str| Error::new(ErrorKind::NotFound, format!("{} {what}", path.display()));
@@ -72,7 +68,6 @@ impl AccessKeys {
     }
 
     /// The id of the first key in the file.
-    #[must_use]
     pub fn first_id(&self) -> &str {
         &self.first_id
     }

@@ -65,7 +65,6 @@ pub struct GatewaySettings {
 
 impl GatewaySettings {
     /// Serves plain HTTP. Others on the network can then read all objects that pass, and repeat requests.
-    #[must_use]
     pub fn new(keys: AccessKeys) -> Self {
         let connections_max = CONNECTIONS_MAX.min(descriptors::limit() / 2);
         GatewaySettings {
@@ -79,10 +78,7 @@ impl GatewaySettings {
     }
 
     /// Adds a host name of the gateway, such as `s3.example.com`. Requests to `BUCKET.s3.example.com` are then about that
-    /// bucket. A scheme and a port around the name are ignored.
-    ///
-    /// # Errors
-    /// `InvalidInput` if it is no host name.
+    /// bucket. A scheme and a port around the name are ignored. Fails with `InvalidInput` if it is no host name.
     pub fn with_domain(mut self, domain: &str) -> Result<Self> {
         let authority = domain.split_once("://").map_or(domain, |(_, rest)| rest).trim().trim_end_matches('/');
         let name = host_name(authority.trim_start_matches(['*', '.']));
@@ -94,10 +90,7 @@ impl GatewaySettings {
     }
 
     /// Serves HTTPS, with a chain of certificates and its private key from PEM files. New connections follow later
-    /// changes of the files.
-    ///
-    /// # Errors
-    /// `InvalidInput` if a file has other content or the two do not match; errors of the files.
+    /// changes of the files. Fails with `InvalidInput` if a file has other content or the two do not match.
     pub fn with_tls(self, certificates: &Path, key: &Path) -> Result<Self> {
         let tls_files = Some([certificates.to_owned(), key.to_owned()]);
         Ok(GatewaySettings { tls: Some(load_tls(certificates, key)?), tls_files, ..self })

@@ -45,10 +45,7 @@ impl NodeCertificate {
     /// secret, or with an administrator's credentials on this machine. Without any, connections are plain, which only
     /// clusters without TLS accept.
     ///
-    /// Waits for the metadata cluster.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if the token or the secret is not valid. Errors of the disk.
+    /// Waits for the metadata cluster. Fails with `PermissionDenied` if the token or the secret is not valid.
     pub(crate) async fn obtain(
         config: &StoreConfig,
         secret: Option<&JoinSecret>,

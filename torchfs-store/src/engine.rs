@@ -20,15 +20,10 @@ pub trait StorageEngine: ShardStore {
     fn identity(&self) -> StoreIdentity;
 
     /// Saves the node's registration durably. Blocking.
-    ///
-    /// # Errors
-    /// `WrongCluster` if the directory already belongs to another cluster, or I/O errors.
+    /// Fails with `WrongCluster` if the directory already belongs to another cluster.
     fn register(&self, registration: Registration) -> Result<()>;
 
     /// Returns space and load. A store that accepts no writes reports no free space.
-    ///
-    /// # Errors
-    /// I/O errors.
     fn load(&self) -> Result<NodeLoad>;
 
     /// Number of running requests.
@@ -53,49 +48,28 @@ pub trait StorageEngine: ShardStore {
     fn report_damage_again(&self);
 
     /// Counts the shards, unless that is done. Until then, [`StorageEngine::load`] is an estimate.
-    ///
-    /// # Errors
-    /// I/O errors, or `Unavailable` once the store is closed. The next call continues the count.
-    #[doc(hidden)]
+    /// Fails with `Unavailable` once the store is closed. After a failure, the next call continues the count.
     async fn count_shards(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Reads the header of every shard and records damaged shards.
-    ///
-    /// # Errors
-    /// I/O errors, or `Unavailable` once the store is closed.
+    /// Reads the header of every shard and records damaged shards. Fails with `Unavailable` once the store is closed.
     async fn check_headers(&self) -> Result<()>;
 
-    /// Returns those of the given shards that have no file here.
-    ///
-    /// # Errors
-    /// I/O errors, or `Unavailable` once the store is closed.
+    /// Returns those of the given shards that have no file here. Fails with `Unavailable` once the store is closed.
     async fn missing(&self, shards: Vec<ShardId>) -> Result<Vec<ShardId>>;
 
     /// Reads a whole shard, verifies all its checksums and returns its hash. `None` if it is damaged or missing. A good
-    /// shard is removed from the damaged ones.
-    ///
-    /// # Errors
-    /// I/O errors, or `Unavailable` once the store is closed.
+    /// shard is removed from the damaged ones. Fails with `Unavailable` once the store is closed.
     async fn read_hash(&self, shard: ShardId) -> Result<Option<ShardHash>>;
 
     /// When the shards were last verified, in seconds of Unix time. Blocking.
-    ///
-    /// # Errors
-    /// I/O errors, or `Corrupt`.
     fn last_scrub(&self) -> Result<Option<u64>>;
 
     /// Saves when the shards were last verified. Blocking.
-    ///
-    /// # Errors
-    /// I/O errors.
     fn save_scrub(&self, unix_seconds: u64) -> Result<()>;
 
-    /// Removes the directories of groups without shards.
-    ///
-    /// # Errors
-    /// I/O errors, or `Unavailable` once the store is closed.
+    /// Removes the directories of groups without shards. Fails with `Unavailable` once the store is closed.
     async fn remove_empty_groups(&self) -> Result<()>;
 
     /// Waits for running requests, refuses new ones and unlocks the data directory. If the disk hangs, the directory
@@ -123,7 +97,6 @@ pub struct Registration {
 
 impl StoreIdentity {
     /// Creates the identity of a new data directory.
-    #[must_use]
     pub fn new() -> Self {
         StoreIdentity { uuid: NodeUuid::random(), registration: None }
     }

@@ -53,7 +53,7 @@ impl StoreNode {
     /// Opens the data directory, joins the cluster and serves. Waits until the metadata cluster is up, because the
     /// nodes of a cluster start in any order. Drop the future to stop waiting.
     ///
-    /// # Errors
+    /// Fails with:
     /// - those of [`DiskStore::open`]
     /// - `Exists` if the node already runs elsewhere, or if the data directory is empty and the address is another
     ///   node's
@@ -66,10 +66,6 @@ impl StoreNode {
     }
 
     /// Like [`StoreNode::start`]. A node without a certificate and without a token joins with the secret.
-    ///
-    /// # Errors
-    /// See [`StoreNode::start`].
-    #[doc(hidden)]
     pub async fn start_with_secret(
         config: StoreConfig,
         secret: Option<JoinSecret>,
@@ -79,10 +75,6 @@ impl StoreNode {
     }
 
     /// Like [`StoreNode::start`], with another disk. `config.data` has only the certificate and the addresses.
-    ///
-    /// # Errors
-    /// See [`StoreNode::start`].
-    #[doc(hidden)]
     pub async fn start_with_disk(
         store: Arc<dyn StorageEngine>,
         config: StoreConfig,
@@ -135,17 +127,11 @@ impl StoreNode {
     }
 
     /// Like [`StoreNode::start`], with an existing connection to metadata. `config.metas` is not used.
-    ///
-    /// # Errors
-    /// See [`StoreNode::start`].
     pub async fn start_with(meta: Arc<dyn MetaStore>, config: StoreConfig, listener: impl Listener) -> Result<Self> {
         Self::start_on(open(&config).await?, meta, config, listener).await
     }
 
     /// Like [`StoreNode::start_with`], with another disk. `config.data` and `config.capacity` are not used.
-    ///
-    /// # Errors
-    /// See [`StoreNode::start`].
     pub async fn start_on(
         store: Arc<dyn StorageEngine>,
         meta: Arc<dyn MetaStore>,
@@ -237,13 +223,11 @@ impl StoreNode {
     }
 
     /// `host:port` at which other nodes and clients reach this node.
-    #[must_use]
     pub fn addr(&self) -> &str {
         &self.addr
     }
 
     /// The node's number in the cluster.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         // A running node is registered. The number 0 is never assigned.
         self.store.identity().registration.map_or(NodeId(0), |registration| registration.node)
@@ -251,31 +235,23 @@ impl StoreNode {
 
     /// What the node waits for; `None` if it is up, and a call since its start has found all files fully redundant. Each
     /// call asks the metadata leader.
-    #[doc(hidden)]
     pub async fn waiting_for(&self) -> Option<String> {
         self.readiness.waiting_for(&self.background.meta, self.id()).await
     }
 
     /// The node's shards.
-    #[must_use]
     pub fn store(&self) -> &Arc<dyn StorageEngine> {
         &self.store
     }
 
     /// Deletes shards that no file needs from this node, which otherwise happens once an hour. Returns their number.
-    ///
-    /// # Errors
-    /// I/O errors, or if metadata does not answer.
     pub fn collect_garbage(&self) -> impl Future<Output = Result<usize>> + use<> {
         let background = self.background.clone();
         async move { background.collect().await }
     }
 
     /// Waits until the node stops or cannot continue.
-    ///
-    /// # Errors
-    /// The reason why the node cannot continue: the metadata now belongs to another cluster, or another process has
-    /// registered as this node.
+    /// Fails if the metadata now belongs to another cluster, or if another process has registered as this node.
     pub async fn wait(&self) -> Result<()> {
         let mut failure = self.failure.clone();
         failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone()).map_or(Ok(()), Err)

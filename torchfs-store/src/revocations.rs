@@ -28,10 +28,7 @@ impl StoredRevocations {
         self.tokens.iter().flatten().copied()
     }
 
-    /// Reports the stored tokens, and stores the answer.
-    ///
-    /// # Errors
-    /// `Unsupported` below format level 14. Errors of metadata and of the disk.
+    /// Reports the stored tokens, and stores the answer. Fails with `Unsupported` below format level 14.
     pub(crate) async fn exchange(&mut self, meta: &MetaSession) -> Result<()> {
         if self.tokens.is_none() {
             let file = self.file.clone();

@@ -53,7 +53,6 @@ pub struct TraceEncoder {
 
 impl TraceEncoder {
     /// Creates a trace that begins at this time.
-    #[must_use]
     pub fn new(began: SystemTime) -> TraceEncoder {
         let micros = began.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
         TraceEncoder { sealed: header(micros).to_vec(), chunk: Vec::new(), last: 0, names: HashMap::new() }
@@ -151,10 +150,8 @@ pub struct TraceReader<R> {
 
 impl<R: Read> TraceReader<R> {
     /// Reads the header.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the file is no trace, `Protocol` for another version of the format, `Corrupt` for damage, and
-    /// errors of reading.
+    /// Fails with `InvalidInput` if the file is no trace, `Protocol` for another version of the format, and `Corrupt`
+    /// for damage.
     pub fn new(mut source: R) -> Result<TraceReader<R>> {
         let mut bytes = Vec::new();
         source.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut bytes).io(|| "read the trace")?;
@@ -175,10 +172,7 @@ impl<R: Read> TraceReader<R> {
         self.is_torn
     }
 
-    /// Returns the next entry; `None` at the end.
-    ///
-    /// # Errors
-    /// `Corrupt` for damage, and errors of reading.
+    /// Returns the next entry; `None` at the end. Fails with `Corrupt` for damage.
     #[expect(clippy::should_implement_trait, reason = "it fails, and must not be asked again then")]
     pub fn next(&mut self) -> Result<Option<TraceItem>> {
         if self.at == self.chunk.len() && !self.load()? {

@@ -18,7 +18,6 @@ impl InodePaths {
     }
 
     /// Returns the path from the root of the mount, beginning with `/`; `None` if a part of it is unknown.
-    #[must_use]
     pub fn path(&self, ino: InodeId) -> Option<Vec<u8>> {
         let mut names = Vec::new();
         let mut at = ino;

@@ -157,9 +157,6 @@ impl OpensCollector {
 
 impl TracedOpens {
     /// Collects the opens of a trace.
-    ///
-    /// # Errors
-    /// As [`TraceReader`].
     pub fn read(source: impl Read) -> Result<TracedOpens> {
         let mut reader = TraceReader::new(source)?;
         let mut collector = OpensCollector::default();
@@ -170,7 +167,6 @@ impl TracedOpens {
     }
 
     /// Returns the range of opens of each epoch.
-    #[must_use]
     pub fn epochs(&self) -> Vec<Range<usize>> {
         let (mut epochs, mut first) = (Vec::new(), 0);
         let (mut before, mut seen) = (HashSet::new(), HashSet::new());
@@ -205,9 +201,8 @@ impl TracedOpens {
     }
 
     /// Converts the opens for the simulator. Its listing is sorted by path, and files without a path come last.
-    ///
-    /// # Errors
-    /// `InvalidInput` if no file was opened for reading, or if there are more files than a [`Dataset`] can have.
+    /// Fails with `InvalidInput` if no file was opened for reading, or if there are more files than a [`Dataset`] can
+    /// have.
     pub fn workload(&self) -> Result<Workload> {
         if self.opens.is_empty() {
             let message = "the trace has no open for reading: record while files are read";

@@ -52,7 +52,6 @@ pub struct OperationRecord {
 
 impl OperationRecord {
     /// Creates a record with only its kind set.
-    #[must_use]
     pub fn of(op: TracedOp) -> OperationRecord {
         OperationRecord {
             op,
@@ -69,7 +68,6 @@ impl OperationRecord {
     }
 
     /// When it was answered.
-    #[must_use]
     pub fn ended(&self) -> Duration {
         self.began.saturating_add(self.took)
     }
@@ -89,7 +87,6 @@ macro_rules! ops {
             pub const ALL: &[TracedOp] = &[$(TracedOp::$op,)*];
 
             /// The name shown to users.
-            #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
                     $(TracedOp::$op => $name,)*

@@ -58,10 +58,7 @@ pub struct PendingRecord {
 }
 
 impl TraceRecorder {
-    /// Begins a recording.
-    ///
-    /// # Errors
-    /// `Exists` while another recording is being read.
+    /// Begins a recording. Fails with `Exists` while another recording is being read.
     pub fn open(&self) -> Result<()> {
         let mut stream = self.stream.lock();
         if stream.is_some() {

@@ -117,9 +117,6 @@ struct ReplayPlanner {
 
 impl ReplayPlan {
     /// Plans the replay of a trace.
-    ///
-    /// # Errors
-    /// As [`TraceReader`].
     pub fn read(source: impl Read) -> Result<ReplayPlan> {
         let mut reader = TraceReader::new(source)?;
         let mut planner = ReplayPlanner::default();

@@ -62,9 +62,6 @@ pub struct TraceSummary {
 
 impl TraceSummary {
     /// Computes the statistics of a trace.
-    ///
-    /// # Errors
-    /// As [`TraceReader`].
     pub fn read(source: impl Read) -> Result<TraceSummary> {
         let mut reader = TraceReader::new(source)?;
         let mut sum = SummaryCollector::default();

@@ -18,9 +18,6 @@ pub struct PageWithXattrs {
 
 impl PageWithXattrs {
     /// Fetches the attributes of all entries that have any.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn complete(namespace: &Namespace, listing: Listing) -> Result<Self> {
         let xattrs = xattr::fetch(namespace, listing.entries.iter().map(|entry| &entry.attr)).await?;
         Ok(PageWithXattrs { listing, xattrs })
@@ -28,9 +25,6 @@ impl PageWithXattrs {
 }
 
 /// A page with a single inode. Its name is not used.
-///
-/// # Errors
-/// Errors of metadata.
 pub async fn list_one(namespace: &Namespace, attr: Attr) -> Result<PageWithXattrs> {
     let name = Name::new("file")?;
     let listing = if attr.kind == FileKind::File {
@@ -47,10 +41,7 @@ pub async fn list_one(namespace: &Namespace, attr: Attr) -> Result<PageWithXattr
     PageWithXattrs::complete(namespace, listing).await
 }
 
-/// An entry of the cluster, reduced to what a sync compares.
-///
-/// # Errors
-/// `Protocol` for a link without a target.
+/// An entry of the cluster, reduced to what a sync compares. Fails with `Protocol` for a link without a target.
 pub fn listed(entry: &DirEntry, xattrs: Option<&Xattrs>) -> Result<ListedEntry> {
     let attr = &entry.attr;
     let mut xattrs = xattrs.cloned().unwrap_or_default();

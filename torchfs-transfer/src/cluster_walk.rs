@@ -53,9 +53,7 @@ impl<'a> ClusterWalker<'a> {
     }
 
     /// Walks the tree. Its root has these attributes, and is copied as `name`.
-    ///
-    /// # Errors
-    /// Errors of the cluster, and `Cancelled` if the receiver was dropped.
+    /// Fails with `Cancelled` if the receiver was dropped.
     pub async fn walk(mut self, attr: Attr, name: Name) -> Result<()> {
         let (namespace, root, exclusions) = (self.namespace, self.root, self.exclusions);
         let (top, kind) = (TreeRoot::from(&attr), attr.kind);
@@ -183,9 +181,6 @@ pub fn path_buf(path: &RemotePath) -> PathBuf {
 }
 
 /// Whether the directory `ino` is `directory`, or below it.
-///
-/// # Errors
-/// Errors of metadata.
 pub async fn is_within(namespace: &Namespace, mut ino: InodeId, directory: InodeId) -> Result<bool> {
     while ino != directory && ino != InodeId::ROOT {
         ino = namespace.parent(ino).await?.ino;

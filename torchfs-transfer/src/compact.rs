@@ -153,10 +153,7 @@ pub(crate) async fn compact_directory(
     Ok(CompactOutcome { report, postponed_bytes: (!is_unfinished).then_some(recent_bytes) })
 }
 
-/// Probes a directory with an operation that changes nothing.
-///
-/// # Errors
-/// If the client may not change the directory.
+/// Probes a directory with an operation that changes nothing. Fails if the client may not change the directory.
 pub(crate) async fn check_moves_allowed(client: &Client, directory: &Attr) -> Result<()> {
     let probe =
         MetaOp::MoveExtents { ino: directory.ino, version: directory.version, change: ContentChange::nothing() };

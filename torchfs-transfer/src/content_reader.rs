@@ -30,9 +30,6 @@ pub struct ContentReader {
 
 impl ContentReader {
     /// Opens the present version of a file.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn open(client: &Client, ino: InodeId) -> Result<Self> {
         let file = client.content().open(ino).await?;
         Ok(ContentReader {
@@ -46,7 +43,6 @@ impl ContentReader {
     }
 
     /// The size of the content.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }

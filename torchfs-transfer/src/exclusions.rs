@@ -41,7 +41,6 @@ impl Exclusions {
     }
 
     /// Whether there is no pattern.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -236,10 +236,7 @@ impl<'a> TreeDownload<'a> {
         }
     }
 
-    /// Copies until nothing is left.
-    ///
-    /// # Errors
-    /// Errors of the cluster, and a full or read-only local file system.
+    /// Copies until nothing is left. Fails if the cluster does, or if the local file system is full or read-only.
     pub async fn run(&mut self) -> Result<()> {
         loop {
             self.start_listings();
@@ -309,9 +306,7 @@ impl<'a> TreeDownload<'a> {
     }
 
     /// Adds the entries of a directory that are part of the tree. A sync leaves out those that exist.
-    ///
-    /// # Errors
-    /// `Protocol` if metadata sent an incomplete entry.
+    /// Fails with `Protocol` if metadata sent an incomplete entry.
     pub fn add_listed(&mut self, path: PathBuf, mut page: PageWithXattrs, mut local: Vec<LocalEntry>) -> Result<()> {
         for omitted in self.source.omit(&mut page.listing) {
             if !omitted.attr.is_frozen() {

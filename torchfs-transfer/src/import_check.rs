@@ -62,9 +62,7 @@ impl ImportCheck {
     }
 
     /// Says how the object is delivered, and may add its version id. `there` is the entry that it would replace.
-    ///
-    /// # Errors
-    /// Why it cannot be a lazy file.
+    /// The error says why it cannot be a lazy file.
     pub async fn admit(&self, object: &mut ObjectInfo, there: Option<&DirEntry>) -> Result<Delivery> {
         let remedy = self.remedy;
         if object.size == 0 {

@@ -34,9 +34,6 @@ pub async fn index_snapshot(client: &Client, path: impl AsRef<[u8]>, progress: A
 }
 
 /// As [`index_snapshot`], if the snapshot has 10,000 files, or 1 GiB in tar archives and text files. Otherwise `None`.
-///
-/// # Errors
-/// As [`index_snapshot`].
 #[doc(hidden)]
 pub async fn index_large_snapshot(
     client: &Client,

@@ -47,7 +47,6 @@ type CopiedLink = (PathBuf, Vec<u8>);
 
 impl SourceLinks {
     /// Copies what the links lead to. By default, they are copied as links.
-    #[must_use]
     pub fn followed() -> Self {
         SourceLinks { is_followed: true, ..SourceLinks::default() }
     }
@@ -70,9 +69,6 @@ impl SourceLinks {
     }
 
     /// Adds the links that lead to nothing in the copy at `target`.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn count_dangling(&self, client: &Client, target: &RemotePath, dangling: &mut LinkCount) -> Result<()> {
         let suspects = std::mem::take(&mut *self.suspects.lock());
         dangling.is_lower_bound |= suspects.len() == SUSPECTS_MAX;
@@ -101,9 +97,6 @@ pub(crate) fn leads_nowhere(kind: ErrorKind) -> bool {
 }
 
 /// The symbolic links that lead out of a directory. It is listed only if its totals have links or special files.
-///
-/// # Errors
-/// `NotFound`, or other errors of metadata.
 #[doc(hidden)]
 pub fn links_out_of<'a>(client: &'a Client, directory: &'a [u8]) -> BoxFuture<'a, Result<LinkCount>> {
     Box::pin(async move {

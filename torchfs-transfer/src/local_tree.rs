@@ -31,9 +31,6 @@ pub struct LocalTree {
 
 impl LocalTree {
     /// Opens the tree at a path given by the user. The path itself need not exist.
-    ///
-    /// # Errors
-    /// If the parent directory cannot be opened.
     pub fn new(path: &Path) -> Result<LocalTree> {
         // `/`, `.` and `..` have no name in a parent directory.
         let above = path.file_name().and_then(|_| path.parent());
@@ -49,8 +46,7 @@ impl LocalTree {
         self.is_given_up.store(true, Ordering::Relaxed);
     }
 
-    /// # Errors
-    /// `Cancelled` if the copy has ended.
+    /// Fails with `Cancelled` if the copy has ended.
     pub fn check_not_given_up(&self) -> Result<()> {
         if self.is_given_up.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Cancelled, "the copy was cancelled"));
@@ -59,9 +55,7 @@ impl LocalTree {
     }
 
     /// Opens the parent directory of `path`, which must be in the tree. Returns it with the last component.
-    ///
-    /// # Errors
-    /// `NotDirectory` if a component is a link or file; otherwise errors of the operating system.
+    /// Fails with `NotDirectory` if a component is a link or file.
     pub fn locate<'a>(&self, path: &'a Path) -> Result<(OwnedFd, &'a OsStr)> {
         let mut below = path.strip_prefix(&self.path).unwrap_or(path).components();
         let name = match below.next_back() {
@@ -83,9 +77,6 @@ impl LocalTree {
     }
 
     /// Opens a directory in the tree.
-    ///
-    /// # Errors
-    /// See [`LocalTree::locate`].
     pub fn open_directory(&self, path: &Path) -> Result<OwnedFd> {
         let (above, name) = self.locate(path)?;
         open_directory(&above, name, path)
@@ -93,9 +84,7 @@ impl LocalTree {
 }
 
 /// Opens a directory by its name in another one. `path` is used for error messages.
-///
-/// # Errors
-/// `NotDirectory` for anything else, including a link to a directory.
+/// Fails with `NotDirectory` for anything else, including a link to a directory.
 pub fn open_directory(above: impl AsFd, name: &OsStr, path: &Path) -> Result<OwnedFd> {
     match rustix::fs::openat(above, name, DIRECTORY | OFlags::NOFOLLOW, Mode::empty()) {
         Err(Errno::NOTDIR | Errno::LOOP) => {
@@ -152,17 +141,11 @@ impl FileId {
     }
 
     /// Identifies an open file or directory.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub fn of(file: impl AsFd) -> rustix::io::Result<FileId> {
         rustix::fs::fstat(file).map(|found| FileId::from(&found))
     }
 
     /// Identifies a directory entry. Links are not followed.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub fn at(directory: impl AsFd, name: &OsStr) -> rustix::io::Result<FileId> {
         rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map(|found| FileId::from(&found))
     }

@@ -74,9 +74,7 @@ impl PendingOp {
     }
 
     /// Makes the new file a copy of this version of its source.
-    ///
-    /// # Errors
-    /// If the version has bytes without a place in a stripe, or is being deleted.
+    /// Fails if the version has bytes without a place in a stripe, or is being deleted.
     pub fn share(&mut self, version: &FileContent) -> Result<()> {
         // Metadata collects a large file in steps. In between, it looks like a file with holes.
         if version.attr().nlink == 0 && self.source.is_some_and(|source| source.refusals > 0) {
@@ -314,9 +312,7 @@ impl OpQueue {
     }
 
     /// Processes the reply to an operation. Returns its outcome and those of operations that failed with it.
-    ///
-    /// # Errors
-    /// If the error concerns the cluster rather than this operation.
+    /// Fails if the error concerns the cluster rather than this operation.
     pub fn process_reply(&mut self, mut op: PendingOp, reply: Result<OpReply>) -> Result<Vec<OpOutcome>> {
         if let Some(source) = op.source
             && reply.as_ref().is_err_and(|error| error.kind() == ErrorKind::Stale)

@@ -21,9 +21,7 @@ pub struct RestoreTarget {
 }
 
 /// Finds and checks the target for a snapshot, or a directory in one. By default, it has the path of the source.
-///
-/// # Errors
-/// `InvalidInput` if `snapshot` is in no snapshot; errors of metadata.
+/// Fails with `InvalidInput` if `snapshot` is in no snapshot.
 #[doc(hidden)]
 pub fn choose_restore_target<'a>(
     client: &'a Client,

@@ -15,9 +15,6 @@ pub fn layout_key(path: &[u8], size: u64, extents: &[Extent]) -> LayoutKey {
 }
 
 /// All content of a file.
-///
-/// # Errors
-/// As [`WrittenContent::shared_with`].
 pub fn shared_file(file: &FileContent) -> Result<WrittenContent> {
     let extents = WrittenContent::shared_with(file)?.extents;
     Ok(WrittenContent { extents, stripes: stripes_of(&file.stored_ranges()?) })

@@ -17,9 +17,6 @@ pub fn split_label(snapshot: &[u8]) -> Option<(RemotePath, &[u8])> {
 
 /// The live directory that corresponds to a snapshot or a directory in it: `/data/train` for `/data@v3/train`. `None`
 /// if the path is in no snapshot.
-///
-/// # Errors
-/// `NotFound`, or other errors of metadata.
 pub async fn live_path(client: &Client, path: &RemotePath) -> Result<Option<RemotePath>> {
     let Some(snapshot) = client.snapshot_info(path.bytes()).await? else { return Ok(None) };
     let real = client.real_path(path).await?;

@@ -25,10 +25,7 @@ pub struct FileItem {
 }
 
 impl FileItem {
-    /// Converts an entry of the walker if it is a regular file.
-    ///
-    /// # Errors
-    /// The entry, if it is something else.
+    /// Converts an entry of the walker if it is a regular file. The error is the entry, if it is something else.
     pub fn new(mut entry: Box<SourceEntry>, attempt: u32) -> Result<Self, Box<SourceEntry>> {
         match std::mem::replace(&mut entry.what, EntryContent::Plain) {
             EntryContent::Content(content) => Ok(FileItem { entry, content, attempt }),
@@ -72,9 +69,7 @@ pub fn read_pack(packed: PackedStripe<FileItem>) -> PackedData {
 }
 
 /// Reads ranges of a file into one contiguous buffer.
-///
-/// # Errors
-/// `Conflict` if the file has changed since it was found; otherwise errors of the operating system.
+/// Fails with `Conflict` if the file has changed since it was found.
 pub fn read_part(item: &FileItem, ranges: &[Range<u64>]) -> Result<Bytes> {
     let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
     let mut data = vec![0; bytes as usize];
@@ -119,9 +114,7 @@ pub struct SkippedFile {
 }
 
 /// Examines a file again after a failed read, to retry it.
-///
-/// # Errors
-/// The file and the reason, if it must be skipped.
+/// The error is the file and the reason, if it must be skipped.
 pub fn retry_file(item: FileItem, error: Error, source: &SourceTree) -> Result<FileItem, SkippedFile> {
     let attempt = item.attempt + 1;
     let give_up = |entry, error| SkippedFile { entry, error };

@@ -26,18 +26,14 @@ pub struct Destination {
 
 impl Destination {
     /// Finds the target of a copy. `directory` says whether the source is one.
-    ///
-    /// # Errors
-    /// `IsDirectory` or `NotDirectory` if something of another kind has the name; otherwise errors of metadata.
+    /// Fails with `IsDirectory` or `NotDirectory` if something of another kind has the name.
     pub async fn find(namespace: &Namespace, target: &[u8], directory: bool) -> Result<Self> {
         let resolved = namespace.resolve(target).await.context(|| String::from_utf8_lossy(target).into_owned())?;
         Destination::of(resolved, target, directory)
     }
 
     /// As [`Destination::find`], for a target that is resolved already.
-    ///
-    /// # Errors
-    /// `IsDirectory` or `NotDirectory` if something of another kind has the name.
+    /// Fails with `IsDirectory` or `NotDirectory` if something of another kind has the name.
     pub fn of(resolved: Resolved, target: &[u8], directory: bool) -> Result<Self> {
         let shown = || String::from_utf8_lossy(target).into_owned();
         let existing_target = match &resolved.attr {
@@ -71,9 +67,6 @@ pub struct SourceWalk {
 
 impl SourceWalk {
     /// Starts a walk. With `exclusions`, it is one for a sync. If links are followed, `path` has none.
-    ///
-    /// # Errors
-    /// If the parent directory of `path` cannot be opened.
     pub async fn start(
         client: &Client,
         path: PathBuf,

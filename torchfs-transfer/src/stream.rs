@@ -46,9 +46,7 @@ pub async fn put_stream(
 }
 
 /// Stores the content of a stream, several stripes at a time. It stops where the content passes its `room`.
-///
-/// # Errors
-/// Errors of the cluster. Errors of the stream are inside the result.
+/// Errors of the stream are inside the result.
 pub async fn store(
     client: &Client,
     profile: Profile,

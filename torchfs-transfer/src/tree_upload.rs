@@ -144,10 +144,7 @@ impl<'a> TreeUpload<'a> {
         TreeUpload { committed: Some(committed), ..self }
     }
 
-    /// Copies until nothing more is found.
-    ///
-    /// # Errors
-    /// Errors of the cluster. Those of single files are in the report.
+    /// Copies until nothing more is found. Errors of single files are in the report.
     pub async fn run(self, found: mpsc::Receiver<WalkEvent>) -> Result<TreeReport> {
         self.run_to_outcome(found).await.into_result()
     }

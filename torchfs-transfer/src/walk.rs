@@ -450,9 +450,6 @@ impl Walker {
 }
 
 /// The names in an open directory.
-///
-/// # Errors
-/// Errors of the operating system.
 pub fn sorted_names(directory: &OwnedFd, path: &Path) -> Result<SortedNames> {
     let what = || format!("list {}", path.display());
     let readable = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -483,9 +480,6 @@ pub struct LocalEntry {
 }
 
 /// Describes the entries of a directory with these names. Skips those that no longer exist.
-///
-/// # Errors
-/// Errors of the operating system.
 pub fn describe_entries(tree: &LocalTree, path: &Path, names: Vec<Name>) -> Result<Vec<LocalEntry>> {
     let directory = tree.open_directory(path)?;
     let mut entries = Vec::with_capacity(names.len());
@@ -503,17 +497,12 @@ pub fn describe_entries(tree: &LocalTree, path: &Path, names: Vec<Name>) -> Resu
 
 impl SourceTree {
     /// Opens the tree at a path given by the user.
-    ///
-    /// # Errors
-    /// If the parent directory cannot be opened.
     pub fn new(path: &Path, owner: OwnerPolicy) -> Result<SourceTree> {
         Ok(SourceTree { tree: LocalTree::new(path)?, owner })
     }
 
     /// Examines a file again that changed while it was read.
-    ///
-    /// # Errors
-    /// If it is no longer a regular file or cannot be accessed.
+    /// Fails if it is no longer a regular file or cannot be accessed.
     pub fn describe_again(&self, entry: &SourceEntry) -> Result<SourceEntry> {
         let (directory, name) = self.tree.locate(&entry.path)?;
         let entry_ref = EntryRef { directory: &directory, name, path: &entry.path };

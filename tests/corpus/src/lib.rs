@@ -43,7 +43,6 @@ impl Corpus {
     ///
     /// # Panics
     /// If the directory does not exist.
-    #[must_use]
     pub fn read(name: &str) -> Corpus {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let entries = std::fs::read_dir(&directory).expect("a directory of the corpus");
@@ -58,7 +57,6 @@ impl Corpus {
     }
 
     /// Takes inputs that a test has encoded, for a format that no release has written yet.
-    #[must_use]
     pub fn of(name: &str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Corpus {
         let files = inputs.into_iter().enumerate().map(|(number, bytes)| (format!("input {number}").into(), bytes));
         Corpus { name: name.to_owned(), files: files.collect() }

@@ -15,7 +15,6 @@ const UNNAMED_VARIANTS: usize = 65;
 
 /// Returns a value for each variant of each enum in `T`, once outside of a list and once inside. Options have a value,
 /// and lists one item. Prints the named variants that refuse the generated fields.
-#[must_use]
 pub fn variants<T: DeserializeOwned>() -> Vec<T> {
     let mut values = Vec::new();
     let mut explored = BTreeSet::new();

@@ -59,7 +59,6 @@ pub struct StoreProcess {
 
 impl StoreProcess {
     /// A new node on the machine of a lost one.
-    #[must_use]
     pub fn with_spare_disk(spare: usize, has_same_address: bool) -> Self {
         StoreProcess { disk: STORES + spare, port: STORE_PORT + u16::from(!has_same_address) }
     }
@@ -100,7 +99,6 @@ pub struct Machines {
 impl Machines {
     /// Creates machines with empty disks. `directory` gets the small files of metadata nodes. With `has_bug`, queries
     /// miss the latest change.
-    #[must_use]
     pub fn new(directory: PathBuf, stores: usize, operations: u64, has_bug: bool, has_tls: bool) -> Arc<Self> {
         let (trace, committed) = (Arc::<Trace>::default(), Arc::<CommittedState>::default());
         let check = Arc::new(DeletionCheck { committed: committed.clone(), trace: trace.clone() });
@@ -125,7 +123,6 @@ impl Machines {
     }
 
     /// The credentials of a user.
-    #[must_use]
     pub fn keyring(&self, user: &str) -> Keyring {
         Keyring::at(self.directory.join(user))
     }
@@ -147,7 +144,6 @@ impl Machines {
     }
 
     /// The machine of the running metadata node that leads in the latest term.
-    #[must_use]
     pub fn leader(&self) -> Option<usize> {
         let term = |number: usize| Some((self.metas.lock()[number].upgrade()?.consensus().leading()?, number));
         (0..METAS).filter_map(term).max().map(|(_, number)| number)
@@ -165,7 +161,6 @@ impl Machines {
     }
 
     /// The shards of a stripe that are good on their nodes, with the numbers of their disks.
-    #[must_use]
     pub fn good_shards(&self, stripe: &Stripe) -> Vec<(ShardId, usize)> {
         let is_good = |index: &usize| {
             let node = stripe.nodes[*index]?;
@@ -178,13 +173,11 @@ impl Machines {
     }
 
     /// How many shards of a stripe restore the others.
-    #[must_use]
     pub fn shards_needed(&self, stripe: &Stripe) -> usize {
         stripe.shape.stored_shards().count() - usize::from(stripe.shape.profile.parity)
     }
 
     /// The shards that files need and that are damaged or missing.
-    #[must_use]
     pub fn bad_shards(&self) -> Vec<ShardId> {
         let bad = |stripe: Stripe| {
             let good: Vec<ShardId> = self.good_shards(&stripe).into_iter().map(|(shard, _)| shard).collect();
@@ -200,25 +193,21 @@ fn ip(kind: u8, number: usize) -> IpAddr {
 }
 
 /// The address of the machine with a metadata node.
-#[must_use]
 pub fn meta_ip(node: usize) -> IpAddr {
     ip(1, node)
 }
 
 /// The address of the machine with a storage node.
-#[must_use]
 pub fn store_ip(node: usize) -> IpAddr {
     ip(2, node)
 }
 
 /// The address of the machine with a client. The client `CLIENTS` checks the cluster at the end.
-#[must_use]
 pub fn client_ip(client: usize) -> IpAddr {
     ip(3, client)
 }
 
 /// The addresses of all machines that faults may concern.
-#[must_use]
 pub fn all_ips() -> Vec<IpAddr> {
     (0..METAS).map(meta_ip).chain((0..STORES).map(store_ip)).chain((0..CLIENTS).map(client_ip)).collect()
 }
@@ -241,9 +230,6 @@ fn settings() -> MetaSettings {
 }
 
 /// Runs a metadata node until it ends.
-///
-/// # Errors
-/// The reason why it ended.
 pub async fn run_meta(machines: Arc<Machines>, number: usize) -> Result<()> {
     let config = MetaConfig {
         id: MetaId(number as u64 + 1),
@@ -267,9 +253,6 @@ pub async fn run_meta(machines: Arc<Machines>, number: usize) -> Result<()> {
 }
 
 /// Runs a storage node until it ends.
-///
-/// # Errors
-/// The reason why it ended.
 pub async fn run_store(machines: Arc<Machines>, number: usize) -> Result<()> {
     let StoreProcess { disk, port } = machines.store_processes.lock()[number];
     let config = StoreConfig {
@@ -324,9 +307,7 @@ pub async fn connect_with_patience(limit: Duration) -> Client {
 }
 
 /// Connects a client with the credentials in a keyring. It waits for the cluster, as a mount does.
-///
-/// # Errors
-/// If the credentials are revoked.
+/// Fails if the credentials are revoked.
 pub async fn connect_as(keyring: Keyring, patience: Duration) -> Result<Client> {
     // The events of a seed must not depend on the machine's limits.
     let builder = Client::builder()

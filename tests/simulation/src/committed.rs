@@ -35,7 +35,6 @@ impl CommittedState {
     }
 
     /// The newest state, with the index of its last entry.
-    #[must_use]
     pub fn newest(&self) -> Option<(u64, Arc<dyn KvRead>)> {
         self.running().into_iter().chain(self.saved.lock().clone()).max_by_key(|(applied, _)| *applied)
     }
@@ -48,7 +47,6 @@ impl CommittedState {
     }
 
     /// Whether nodes that have applied the same entries have the same state, byte for byte.
-    #[must_use]
     pub fn are_replicas_equal(&self) -> bool {
         let states: Vec<_> = self.running().iter().map(|(applied, view)| (*applied, dump(&**view))).collect();
         let differ = |(one, other): (&(u64, _), &(u64, _))| one.0 == other.0 && one.1 != other.1;
@@ -56,7 +54,6 @@ impl CommittedState {
     }
 
     /// The stripes that files use.
-    #[must_use]
     pub fn stripes(&self) -> Vec<Stripe> {
         let Some((_, view)) = self.newest() else { return Vec::new() };
         let Ok(end) = state::next_stripe(&*view) else { return Vec::new() };
@@ -65,14 +62,12 @@ impl CommittedState {
     }
 
     /// The stripe with this id, if files use it.
-    #[must_use]
     pub fn stripe(&self, id: StripeId) -> Option<Stripe> {
         let (_, view) = self.newest()?;
         records(&*view, &[id]).pop()
     }
 
     /// The first page of a directory that is not delegated.
-    #[must_use]
     pub fn entries(&self, ino: InodeId) -> Vec<DirEntry> {
         let Some((_, view)) = self.newest() else { return Vec::new() };
         let list = MetaQuery::List { ino, after: None, limit: LIST_ENTRIES_MAX as u32, extents: false };
@@ -83,7 +78,6 @@ impl CommittedState {
     }
 
     /// The first page of the snapshots, in all states.
-    #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotInfo> {
         let Some((_, view)) = self.newest() else { return Vec::new() };
         match state::query_feature(&*view, None, &FeatureQuery::Snapshots(SnapshotQuery::List { after: None })) {
@@ -93,7 +87,6 @@ impl CommittedState {
     }
 
     /// Whether inodes without a name, or shards of no file, wait for their deletion.
-    #[must_use]
     pub fn has_garbage(&self) -> bool {
         let never = Timestamp { seconds: u32::MAX.into(), nanos: 0 };
         self.newest().is_none_or(|(_, view)| {
@@ -103,7 +96,6 @@ impl CommittedState {
     }
 
     /// The rules that the state violates.
-    #[must_use]
     pub fn inconsistencies(&self) -> Vec<String> {
         let checked = self.newest().map(|(_, view)| state::fsck(&*view));
         checked.map_or_else(Vec::new, |checked| checked.unwrap_or_else(|error| vec![error.to_string()]))

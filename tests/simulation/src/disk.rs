@@ -55,7 +55,6 @@ struct DiskContent {
 
 impl SimulatedDisk {
     /// Creates an empty disk. `directory` exists, and only its probes use it.
-    #[must_use]
     pub fn new(directory: &Path) -> Self {
         let content = DiskContent {
             identity: StoreIdentity::new(),
@@ -98,7 +97,6 @@ impl SimulatedDisk {
     }
 
     /// The size of a shard; zero if it is missing.
-    #[must_use]
     pub fn bytes_of(&self, shard: ShardId) -> u64 {
         self.shards.stat(shard).now_or_never().and_then(Result::ok).map_or(0, |stat| u64::from(stat.bytes))
     }
@@ -109,7 +107,6 @@ impl SimulatedDisk {
     }
 
     /// The hash of a shard; `None` if it is damaged or missing.
-    #[must_use]
     pub fn hash(&self, shard: ShardId) -> Option<ShardHash> {
         // Memory answers at once.
         let whole = self.shards.get(ShardRead { shard, range: 0..u32::MAX }).now_or_never()?;
@@ -117,13 +114,11 @@ impl SimulatedDisk {
     }
 
     /// All shards, in ascending order.
-    #[must_use]
     pub fn held(&self) -> Vec<ShardId> {
         self.shards.held()
     }
 
     /// The number of the node, once it is registered.
-    #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         Some(self.content.lock().identity.registration?.node)
     }

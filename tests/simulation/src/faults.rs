@@ -51,20 +51,17 @@ pub struct FaultSchedule {
 
 impl FaultSchedule {
     /// Creates the schedule. `seed` decides all faults.
-    #[must_use]
     pub fn new(machines: Arc<Machines>, seed: u64) -> Self {
         let rng = StdRng::seed_from_u64(seed);
         FaultSchedule { machines, ips: all_ips(), rng, next: Duration::from_secs(1), active: Vec::new() }
     }
 
     /// Creates a schedule for a cluster of these machines. It has only the faults of [`FaultSchedule::inject`].
-    #[must_use]
     pub fn on_request(machines: Arc<Machines>, seed: u64, ips: Vec<IpAddr>) -> Self {
         FaultSchedule { ips, next: Duration::MAX, ..FaultSchedule::new(machines, seed) }
     }
 
     /// Whether no fault lasts.
-    #[must_use]
     pub fn is_calm(&self) -> bool {
         self.active.is_empty()
     }

@@ -57,7 +57,6 @@ impl StoreVersions {
 
 impl SimulatedKvEngine {
     /// Plants a bug: views lack the latest write, as if queries did not wait for it.
-    #[must_use]
     pub fn with_stale_views(has_stale_views: bool) -> Self {
         SimulatedKvEngine { has_stale_views, ..SimulatedKvEngine::default() }
     }

@@ -21,7 +21,6 @@ struct PossibleContent {
 
 impl FileModel {
     /// The files that exist or may exist.
-    #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.files.keys().cloned().collect()
     }
@@ -47,7 +46,6 @@ impl FileModel {
     }
 
     /// Compares what a client has read. Returns false if the file cannot have this content.
-    #[must_use]
     pub fn read(&mut self, name: &str, content: &ModelContent) -> bool {
         let possible = self.possible(name);
         let Some(found) = possible.iter().find(|possible| possible.content == *content).cloned() else { return false };
@@ -57,19 +55,16 @@ impl FileModel {
     }
 
     /// The content of a file that exists and has no change of unknown outcome.
-    #[must_use]
     pub fn certain(&self, name: &str) -> ModelContent {
         self.files.get(name).filter(|possible| possible.len() == 1)?[0].content.clone()
     }
 
     /// Whether the outcome of too many changes is unknown, so that the client should read the file.
-    #[must_use]
     pub fn is_unclear(&self, name: &str) -> bool {
         self.files.get(name).is_some_and(|possible| possible.len() > 8)
     }
 
     /// Describes the possible contents of a file.
-    #[must_use]
     pub fn describe(&self, name: &str) -> String {
         let contents = self.files.get(name).into_iter().flatten().map(|possible| describe(&possible.content));
         contents.collect::<Vec<_>>().join(" or ")
@@ -82,7 +77,6 @@ impl FileModel {
 }
 
 /// Describes a content in a few characters.
-#[must_use]
 pub fn describe(content: &ModelContent) -> String {
     match content {
         Some(bytes) => format!("{} bytes ({:08x})", bytes.len(), crc32c::crc32c(bytes)),

@@ -39,7 +39,6 @@ struct ConnectionEnd {
 
 impl Connections {
     /// Creates the list. `trace` gets an event for every message.
-    #[must_use]
     pub fn new(trace: Arc<Trace>) -> Self {
         Connections { trace, ..Connections::default() }
     }
@@ -98,10 +97,7 @@ struct SimulatedSocket {
 }
 
 impl SimulatedListener {
-    /// Listens on all addresses of the current node.
-    ///
-    /// # Errors
-    /// If the port is in use.
+    /// Listens on all addresses of the current node. Fails if the port is in use.
     pub async fn bind(port: u16, connections: Arc<Connections>) -> io::Result<Self> {
         Ok(SimulatedListener { listener: TcpListener::bind(("0.0.0.0", port)).await?, connections })
     }

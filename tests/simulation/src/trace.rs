@@ -29,13 +29,11 @@ impl Trace {
     }
 
     /// The violations so far.
-    #[must_use]
     pub fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
     }
 
     /// The hash, and the number of events.
-    #[must_use]
     pub fn summary(&self) -> (u32, u64) {
         (self.hash.load(Ordering::Relaxed), self.events.load(Ordering::Relaxed))
     }

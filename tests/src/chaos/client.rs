@@ -38,7 +38,6 @@ pub struct RegisterClient {
 
 impl RegisterClient {
     /// Creates the client with this number. The times of operations count from `began`.
-    #[must_use]
     pub fn new(client: Client, number: u32, seed: u64, began: Instant) -> Self {
         let rng = StdRng::seed_from_u64(seed.wrapping_add(number.into()));
         RegisterClient { client, number, rng, began, contents: 0, operations: Vec::new() }

@@ -36,7 +36,6 @@ impl FaultInjector {
     ///
     /// # Panics
     /// If the cluster does not start.
-    #[must_use]
     pub fn start(root: &Path, network: &Arc<NodeNetwork>) -> Option<FaultInjector> {
         // Tells whether power cuts are possible. Dropping it unmounts it.
         if !SmallDisk::mount(&root.join("probe"), 16)?.fail() {
@@ -60,7 +59,6 @@ impl FaultInjector {
     }
 
     /// The cluster.
-    #[must_use]
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
@@ -210,7 +208,6 @@ impl FaultInjector {
 }
 
 /// All nodes of the cluster.
-#[must_use]
 pub fn nodes() -> Vec<ClusterNode> {
     (0..METAS).map(ClusterNode::Meta).chain((0..STORES).map(ClusterNode::Store)).collect()
 }

@@ -74,7 +74,6 @@ pub struct RegisterOperation {
 
 impl RegisterOperation {
     /// Whether the client got what it asked for.
-    #[must_use]
     pub fn is_answered(&self) -> bool {
         matches!(self.result, RegisterResult::Done | RegisterResult::Found(_) | RegisterResult::NotFound)
     }

@@ -54,7 +54,6 @@ impl<'a> ContentZone<'a> {
 }
 
 /// Returns a description of each violation in the operations on one file. The file exists before the first one.
-#[must_use]
 pub fn violations(operations: &[&RegisterOperation]) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     let wrong = operations.iter().filter(|operation| matches!(operation.result, RegisterResult::Wrong(_)));

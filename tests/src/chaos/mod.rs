@@ -43,7 +43,6 @@ const FAULT_INTERVAL_SHORT: Duration = Duration::from_millis(2_500);
 ///
 /// # Panics
 /// If a node ends by itself, or the cluster does not recover.
-#[must_use]
 pub fn run(seed: u64, duration: Duration) -> Option<ChaosReport> {
     // If it must be built first, cargo needs the network of the machine.
     binary();

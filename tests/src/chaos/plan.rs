@@ -80,7 +80,6 @@ impl fmt::Display for PlannedFault {
 }
 
 /// Returns one fault for each interval, in order. All end within `duration`.
-#[must_use]
 pub fn plan_faults(seed: u64, duration: Duration, interval: Duration) -> Vec<PlannedFault> {
     let mut rng = StdRng::seed_from_u64(seed);
     // At most two earlier faults have an effect when the next one begins, so there is always a node for it.

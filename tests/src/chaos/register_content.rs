@@ -6,7 +6,6 @@ use crate::content::Noise;
 const HEADER_BYTES: usize = 16;
 
 /// Returns the bytes of a content with this length, which is at least that of the header.
-#[must_use]
 pub fn encode(content: ContentId, len: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
     bytes.extend(content.client.to_le_bytes());
@@ -17,10 +16,7 @@ pub fn encode(content: ContentId, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Returns the content with exactly these bytes.
-///
-/// # Errors
-/// A description of the first difference.
+/// Returns the content with exactly these bytes. The error describes the first difference.
 pub fn decode(bytes: &[u8]) -> Result<ContentId, String> {
     let Some((header, _)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(format!("only {} bytes", bytes.len()));

@@ -37,7 +37,6 @@ pub struct ClientOutage {
 
 impl ClientOutage {
     /// Its length.
-    #[must_use]
     pub fn duration(&self) -> Duration {
         self.end - self.start
     }
@@ -45,7 +44,6 @@ impl ClientOutage {
 
 impl ChaosReport {
     /// Checks the history. `before` and `after` are the operations that created the files and read them in the end.
-    #[must_use]
     pub fn new(
         seed: u64,
         faults: Vec<PlannedFault>,
@@ -69,20 +67,17 @@ impl ChaosReport {
     }
 
     /// What contradicts the promises of the cluster.
-    #[must_use]
     pub fn violations(&self) -> &[String] {
         &self.violations
     }
 
     /// Number of acknowledged writes.
-    #[must_use]
     pub fn acknowledged_writes(&self) -> usize {
         let is_write = |one: &&RegisterOperation| matches!(one.action, RegisterAction::Write(..));
         self.operations.iter().filter(is_write).filter(|one| one.result == RegisterResult::Done).count()
     }
 
     /// The outages of all clients, the longest first.
-    #[must_use]
     pub fn outages(&self) -> Vec<ClientOutage> {
         let mut outages = Vec::new();
         let clients: BTreeSet<u32> = self.operations.iter().map(|operation| operation.client).collect();

@@ -97,10 +97,7 @@ impl ChaosMount {
         writer
     }
 
-    /// Compares the cluster with what the writer was told. All nodes must run.
-    ///
-    /// # Errors
-    /// With the violated promise.
+    /// Compares the cluster with what the writer was told. All nodes must run. The error names the violated promise.
     pub fn check(self, cluster: &Cluster, writer: &NumberedWriter) -> Result<(), String> {
         let require = |count: usize, what: &str| {
             let found = numbered_prefix(cluster, &self.directory)?;

@@ -31,9 +31,7 @@ impl GroupArgs {
     }
 
     /// Refuses flags that would have no effect. Variables are no error: templates of jobs set them for all runs.
-    ///
-    /// # Errors
-    /// `Usage` for a size or an address without a group.
+    /// Fails with `Usage` for a size or an address without a group.
     pub fn check(&self) -> CommandResult {
         let flags = [
             ("--group-size", self.group_size.is_some(), GROUP_SIZE_VARIABLE),

@@ -163,9 +163,6 @@ fn id_choice(text: &str) -> Result<MetaIdChoice, &'static str> {
 
 impl MetaNodeArgs {
     /// The id of this node.
-    ///
-    /// # Errors
-    /// A message for the user.
     pub fn own_id(&self) -> Result<MetaId, String> {
         match (self.id, &self.peers) {
             (MetaIdChoice::Given(id), _) => Ok(id),

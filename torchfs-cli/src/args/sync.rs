@@ -114,9 +114,6 @@ impl SyncPaths {
     }
 
     /// Finds out which path is in TorchFS. Guesses nothing, because a wrong direction could delete files.
-    ///
-    /// # Errors
-    /// A message for the user and a hint.
     pub fn parse(source: &OsStr, target: &OsStr) -> Result<SyncPaths, (String, String)> {
         let is_marked = |path: &OsStr| path.as_bytes().starts_with(b"//");
         let is_absolute = |path: &OsStr| path.as_bytes().starts_with(b"/");

@@ -57,9 +57,6 @@ pub fn peers(text: &str) -> Result<Peers, String> {
 }
 
 /// Parses an address of this machine that others can reach.
-///
-/// # Errors
-/// A message for the user.
 pub fn machine_address(text: &str) -> Result<SocketAddr, String> {
     match text.trim().parse::<SocketAddr>() {
         Ok(addr) if addr.port() > 0 && !addr.ip().is_unspecified() => Ok(addr),

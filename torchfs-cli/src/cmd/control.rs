@@ -20,9 +20,6 @@ const RESTARTS_MAX: u32 = 100;
 
 /// Sends a request, followed by the order in a file if there is one (`-` is stdin). Passes intermediate
 /// answers to `on_answer` and returns the last one. Dropping the future cancels the request.
-///
-/// # Errors
-/// If the mount or agent cannot be reached, or the failure that it answers.
 pub async fn send_request(
     owner: CacheOwner,
     request: ControlRequest,

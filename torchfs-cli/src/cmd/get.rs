@@ -35,10 +35,7 @@ struct GetState {
     current: Mutex<Option<(RemotePath, PathBuf, usize)>>,
 }
 
-/// The target, if it is a URL.
-///
-/// # Errors
-/// `Usage` if a source is a URL, or a flag does not apply.
+/// The target, if it is a URL. Fails with `Usage` if a source is a URL, or a flag does not apply.
 pub fn target_url(args: &GetArgs) -> CommandResult<Option<ObjectUrl>> {
     let (sources, target) = sources_and_target(&args.paths)?;
     if sources.iter().any(ObjectUrl::is_url) {

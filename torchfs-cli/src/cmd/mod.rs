@@ -99,9 +99,6 @@ const END_DEADLINE: Duration = Duration::from_secs(2);
 const NULL_DEVICE: (u32, u32) = (1, 3);
 
 /// Runs a command.
-///
-/// # Errors
-/// The failure of the command.
 pub fn run(cli: Cli) -> CommandResult {
     if cli.command.is_server() || matches!(cli.command, CliCommand::Mount(_) | CliCommand::MountKeeper { .. }) {
         log::never_wait_for_readers();
@@ -261,9 +258,7 @@ fn default_log(cli: &Cli) -> String {
 }
 
 /// Refuses a stdin that was closed before the program started, because reading it would create an empty file.
-///
-/// # Errors
-/// `Usage` if stdin was closed.
+/// Fails with `Usage` if stdin was closed.
 fn check_stdin() -> CommandResult {
     let stdin = std::io::stdin();
     let found = rustix::fs::fstat(&stdin).io(|| "check stdin")?;

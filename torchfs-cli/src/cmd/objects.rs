@@ -18,10 +18,7 @@ const FAILURES_SHOWN_MAX: usize = 20;
 
 const SCHEMES: [&str; 7] = ["s3", "gs", "az", "hf", "http", "https", "urls"];
 
-/// The URL in an argument; `None` if it is a path.
-///
-/// # Errors
-/// `Usage` for a URL that is not valid.
+/// The URL in an argument; `None` if it is a path. Fails with `Usage` for a URL that is not valid.
 pub fn parse_url(argument: &OsStr) -> CommandResult<Option<ObjectUrl>> {
     if !ObjectUrl::is_url(argument) {
         return check_slashes(argument).map(|()| None);
@@ -44,9 +41,6 @@ fn check_slashes(argument: &OsStr) -> CommandResult {
 
 /// Refuses flags that would have no effect. `attribute_flags` has those for attributes of files, and whether each is
 /// given.
-///
-/// # Errors
-/// `Usage` with the reason.
 pub fn check_flags(has_url: bool, bucket: &BucketArgs, attribute_flags: &[(&str, bool)]) -> CommandResult {
     if !has_url && *bucket != BucketArgs::default() {
         let failure = CommandError::usage("the flags for access to buckets need a URL");
@@ -86,9 +80,6 @@ pub fn key_url(prefix: &ObjectUrl, key: &Path) -> PathBuf {
 }
 
 /// Reports entries that failed. `name` returns the whole path or URL of one.
-///
-/// # Errors
-/// If stdout is closed.
 pub fn note_failed(
     results: &mut BatchResult,
     failed: Vec<(PathBuf, Error)>,

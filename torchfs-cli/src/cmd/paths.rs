@@ -37,9 +37,7 @@ pub struct RemotePaths {
 
 impl RemotePaths {
     /// Finds out what the arguments mean, and connects to their cluster.
-    ///
-    /// # Errors
-    /// `Usage` if a path is in no TorchFS, may mean two files, or is in another cluster than the others.
+    /// Fails with `Usage` if a path is in no TorchFS, may mean two files, or is in another cluster than the others.
     pub async fn find<S: AsRef<OsStr>>(global: &GlobalArgs, args: &[S]) -> CommandResult<RemotePaths> {
         let given: Vec<OsString> = args.iter().map(|arg| arg.as_ref().to_owned()).collect();
         let locating = blocking(move || given.iter().map(|arg| locate(arg)).collect::<CommandResult<Vec<_>>>());
@@ -56,9 +54,6 @@ impl RemotePaths {
     }
 
     /// Like [`RemotePaths::find`], and replaces patterns by the paths that match. Reports patterns without a match.
-    ///
-    /// # Errors
-    /// As [`RemotePaths::find`].
     pub async fn expand<S: AsRef<OsStr>>(
         global: &GlobalArgs,
         args: &[S],
@@ -70,9 +65,6 @@ impl RemotePaths {
     }
 
     /// Like [`RemotePaths::expand`], for a command that changes its paths.
-    ///
-    /// # Errors
-    /// As [`RemotePaths::find`].
     pub async fn expand_to_change<S: AsRef<OsStr>>(
         global: &GlobalArgs,
         args: &[S],
@@ -85,9 +77,6 @@ impl RemotePaths {
 }
 
 /// Replaces patterns by the paths that match. Reports patterns without a match.
-///
-/// # Errors
-/// If stdout is closed.
 pub async fn expand_sources(
     client: &Client,
     paths: &[RemotePath],
@@ -101,9 +90,7 @@ pub async fn expand_sources(
 }
 
 /// Refuses a pattern that matches less for this command than for those that read.
-///
-/// # Errors
-/// `Usage` with the pattern to write instead.
+/// The error has the pattern to write instead.
 pub async fn check_narrow_pattern(client: &Client, path: &RemotePath, scope: PatternScope) -> CommandResult {
     if !has_source_syntax(path.bytes()) || client.lstat(path.bytes()).await.is_ok() {
         return Ok(());
@@ -121,9 +108,6 @@ pub async fn check_narrow_pattern(client: &Client, path: &RemotePath, scope: Pat
 }
 
 /// Like [`expand_sources`], for commands that remove, restore or change files.
-///
-/// # Errors
-/// As [`check_narrow_pattern`], or if stdout is closed.
 pub async fn expand_all(
     client: &Client,
     paths: &[RemotePath],
@@ -149,9 +133,6 @@ pub fn or_current_directory(paths: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// Finds the only path of a command.
-///
-/// # Errors
-/// As [`RemotePaths::find`].
 pub async fn find_path(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Client, RemotePath)> {
     let RemotePaths { client, mut paths, .. } = RemotePaths::find(global, &[arg]).await?;
     let path = paths.pop().ok_or_else(|| CommandError::usage("a path is needed"))?;
@@ -160,9 +141,6 @@ pub async fn find_path(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Clien
 
 /// Writes a path below a mountpoint as a path in TorchFS that begins with `//`. Returns other paths unchanged, and the
 /// flags that lead to the cluster of the mount.
-///
-/// # Errors
-/// As [`RemotePaths::find`].
 pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(GlobalArgs, OsString)> {
     let mounted = if arg.as_bytes().starts_with(b"//") { None } else { marked_or_mounted(arg).await? };
     let Some(mounted) = mounted else { return Ok((global.clone(), arg.to_owned())) };
@@ -172,10 +150,7 @@ pub async fn mark_mounted(global: &GlobalArgs, arg: &OsStr) -> CommandResult<(Gl
 }
 
 /// The argument for [`RemotePaths::find`], if a path begins with `//` or is on the mount of a cluster. Others may be
-/// local.
-///
-/// # Errors
-/// If a mount fails or does not answer.
+/// local. Fails if a mount fails or does not answer.
 pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
     if arg.as_bytes().starts_with(b"//") {
         return Ok(Some(arg.to_owned()));
@@ -197,9 +172,7 @@ pub async fn marked_or_mounted(arg: &OsStr) -> CommandResult<Option<OsString>> {
 }
 
 /// Refuses an argument that would be taken for a path in TorchFS, although it is on a mounted bucket.
-///
-/// # Errors
-/// `Usage` if it is.
+/// Fails with `Usage` if it is.
 pub async fn refuse_mounted_bucket(arg: &OsStr) -> CommandResult {
     if arg.as_bytes().starts_with(b"//") {
         return Ok(());
@@ -268,9 +241,7 @@ async fn check_meaning(client: &Client, arg: &OsStr, located: &LocatedPath) -> C
 }
 
 /// The failure if the parent directory of a new file does not exist.
-///
-/// # Errors
-/// `NotFound` with the command that creates the directory.
+/// The error has the command that creates the directory.
 pub async fn check_parent(client: &Client, path: &RemotePath) -> CommandResult {
     let parent = path.parent();
     match stat_if_exists(client, &parent).await? {
@@ -280,10 +251,7 @@ pub async fn check_parent(client: &Client, path: &RemotePath) -> CommandResult {
 }
 
 /// Refuses a symbolic link at the path that a source gets in a target directory. The user has not named that path, so a
-/// copy must not change what the link leads to.
-///
-/// # Errors
-/// `Exists` with the text of the link.
+/// copy must not change what the link leads to. The error has the text of the link.
 pub async fn check_no_link(client: &Client, path: &RemotePath) -> CommandResult {
     let Some(link) = client.lstat(path.bytes()).await.if_found()?.filter(|attr| attr.kind == FileKind::Symlink) else {
         return Ok(());
@@ -293,10 +261,7 @@ pub async fn check_no_link(client: &Client, path: &RemotePath) -> CommandResult 
     Err(failure.hint("remove the link, or give the path that it leads to as the target").context(path))
 }
 
-/// Checks the names of sources that go into one directory.
-///
-/// # Errors
-/// `Usage` if one of them would replace another.
+/// Checks the names of sources that go into one directory. Fails with `Usage` if one of them would replace another.
 pub fn check_distinct_names<'a>(mut names: impl Iterator<Item = &'a OsStr>) -> CommandResult {
     let mut seen = HashSet::new();
     let Some(name) = names.find(|name| !seen.insert(*name)) else { return Ok(()) };

@@ -278,9 +278,6 @@ fn check_attribute_flags(args: &SyncArgs, hint: &str) -> CommandResult {
 }
 
 /// The report of a sync. A quota or a full cluster becomes its first failure, because the counts are exact then.
-///
-/// # Errors
-/// Another reason of a stop.
 pub fn report_with_stop(CopyOutcome { mut report, stop }: CopyOutcome<SyncReport>) -> Result<SyncReport, Error> {
     match stop {
         Some(error) if error.kind() == ErrorKind::NoSpace => report.copied.failed.insert(0, (PathBuf::new(), error)),
@@ -304,10 +301,7 @@ pub struct ReportStyle {
     pub is_quiet: bool,
 }
 
-/// Prints planned changes, skipped entries, the summary and failures.
-///
-/// # Errors
-/// The exit code of the first failure.
+/// Prints planned changes, skipped entries, the summary and failures. The error is the exit code of the first failure.
 pub fn show_report(mut report: ObjectReport, paths: &SyncPaths, summary: Summary, style: ReportStyle) -> CommandResult {
     let mut out = output::stdout();
     if style.is_json {

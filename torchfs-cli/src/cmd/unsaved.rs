@@ -9,9 +9,7 @@ use torchfs_core::client::{UnsavedWrite, unsaved_writes};
 use torchfs_core::text::shell_quoted;
 
 /// Checks at the end of a mount or agent whether it left unsaved writes.
-///
-/// # Errors
-/// If there are unsaved writes of the process `pid`.
+/// Fails if there are unsaved writes of the process `pid`.
 pub fn check_unsaved_writes(cache_dir: &Path, pid: u32) -> CommandResult {
     check_entries(cache_dir, |aside| aside.pid() == pid)
 }

@@ -106,9 +106,6 @@ async fn group_held_bytes(owner: &CacheOwner, warmth: &CacheCoverage) -> Option<
 }
 
 /// Sends a request that loads files into the cache, and shows its progress.
-///
-/// # Errors
-/// The failure that the mount answers.
 pub async fn fetch_into_cache(
     global: &GlobalArgs,
     place: CachePath,

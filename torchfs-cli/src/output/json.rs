@@ -36,18 +36,12 @@ use torchfs_trace::{OpenedFile, TraceSummary};
 use torchfs_transfer::TreeChange;
 
 /// Writes a value as indented JSON and a newline.
-///
-/// # Errors
-/// If writing fails.
 pub fn write(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer_pretty(TerminalSafe(&mut *out), value)?;
     writeln!(out)
 }
 
 /// Prints a value on stdout, as [`write()`] does.
-///
-/// # Errors
-/// If writing fails.
 pub fn print(value: &impl Serialize) -> io::Result<()> {
     let mut out = super::stdout();
     write(&mut out, value)?;
@@ -55,9 +49,6 @@ pub fn print(value: &impl Serialize) -> io::Result<()> {
 }
 
 /// Writes a value as JSON on one line.
-///
-/// # Errors
-/// If writing fails.
 pub fn write_line(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer(TerminalSafe(&mut *out), value)?;
     writeln!(out)

@@ -59,7 +59,6 @@ pub struct HealthFindings {
 impl HealthFindings {
     /// The findings of a cluster that has nothing else to report.
     #[doc(hidden)]
-    #[must_use]
     pub fn new(health: Health, machines: MachineHealth) -> Self {
         HealthFindings {
             status: health.status.clone(),
@@ -86,14 +85,12 @@ impl HealthFindings {
     }
 
     /// The storage nodes.
-    #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNode> {
         self.status.stores.iter().map(|store| StorageNode::new(store, &self.repair, &self.peers)).collect()
     }
 
     /// How many machines may fail, whichever they are, with all files and the metadata still available. `None` while the
     /// leader counts the stripes of a large cluster.
-    #[must_use]
     pub fn machine_failures_tolerated(&self) -> Option<u32> {
         let machines = &self.machines;
         let most = machines.metadata_failures_tolerated.min(machines.new_file_failures_tolerated);
@@ -105,25 +102,21 @@ impl HealthFindings {
     }
 
     /// The same for racks. Also `None` if all storage nodes are in one.
-    #[must_use]
     pub fn rack_failures_tolerated(&self) -> Option<u32> {
         self.overview.rack_failures_tolerated
     }
 
     /// Whole stripes with too many shards on one machine or rack. The cluster spreads them by itself.
-    #[must_use]
     pub fn crowded_stripes(&self) -> Option<u64> {
         Some(self.machines.stripes?.crowded_stripes)
     }
 
     /// The age of the latest backup of the metadata.
-    #[must_use]
     pub fn backup_age(&self) -> Option<std::time::Duration> {
         Some(std::time::Duration::from_secs(self.overview.backup?.age_seconds))
     }
 
     /// When the first certificate of the leader and of its connected peers expires, and whose it is.
-    #[must_use]
     pub fn first_expiry(&self) -> Option<(Timestamp, String)> {
         let leader = self.overview.certificate_expires.map(|time| (time, "the metadata leader".to_owned()));
         self.loads.iter().filter_map(|peer| Some((peer.usage?.certificate?.1, peer_text(peer)))).chain(leader).min()
@@ -131,7 +124,6 @@ impl HealthFindings {
 
     /// The clients that move data or send requests, the busiest first, each with the name of its token.
     #[doc(hidden)]
-    #[must_use]
     pub fn busy_clients(&self) -> Vec<(&PeerLoad, Option<String>)> {
         // An idle mount sends a request or two in a second. A request counts as much as a block.
         let load = |peer: &PeerLoad| {
@@ -147,45 +139,38 @@ impl HealthFindings {
 
     /// The machines of the storage nodes.
     #[doc(hidden)]
-    #[must_use]
     pub fn machines(&self) -> &[StorageMachine] {
         &self.machines.machines
     }
 
     /// The clients that are connected to the leader.
-    #[must_use]
     pub fn clients(&self) -> Option<&PeerList> {
         self.peers.clients()
     }
 
     /// The [clients](HealthFindings::clients) in the same order, with their tokens and users. A client with a scope gets
     /// only those of its own token.
-    #[must_use]
     pub fn listed_clients(&self) -> Vec<ListedClient> {
         self.peers.listed_clients()
     }
 
     /// The cache groups that have nodes. A client with a scope gets only those of its own token.
     #[doc(hidden)]
-    #[must_use]
     pub fn cache_groups(&self) -> &[CacheGroupInfo] {
         &self.cache_groups
     }
 
     /// The release of a metadata node, if it answered.
-    #[must_use]
     pub fn meta_version(&self, id: MetaId) -> Option<&str> {
         self.peers.meta_version(id)
     }
 
     /// The disk and clock of a metadata node, if it answered.
-    #[must_use]
     pub fn meta_health(&self, id: MetaId) -> Option<&MetaHealth> {
         self.health.metas.iter().find(|found| found.id == id)
     }
 
     /// The disk usage of a metadata node, if it answered.
-    #[must_use]
     pub fn disk_used_percent(&self, id: MetaId) -> Option<u64> {
         let meta = self.meta_health(id)?;
         let used = meta.disk_capacity_bytes.saturating_sub(meta.disk_available_bytes);
@@ -193,13 +178,11 @@ impl HealthFindings {
     }
 
     /// Seconds until all shards are restored at the present rate; `None` if nothing is being restored.
-    #[must_use]
     pub fn repair_seconds_left(&self) -> Option<u64> {
         repair_status::seconds_left(&self.repair)
     }
 
     /// Stripes whose content cannot be restored, because too many of their shards are bad at the same place.
-    #[must_use]
     pub fn lost_stripes(&self) -> u64 {
         let bad = self.health.storage.lost_stripes;
         match &self.loss {
@@ -211,14 +194,12 @@ impl HealthFindings {
     }
 
     /// Stripes that cannot be read until more storage nodes are up.
-    #[must_use]
     pub fn unavailable_stripes(&self) -> u64 {
         let of_damaged = self.loss.as_ref().map_or(0, |loss| loss.unavailable);
         self.health.storage.unavailable_stripes + of_damaged
     }
 
     /// Stripes with too many damaged shards that can be read block by block.
-    #[must_use]
     pub fn damaged_stripes(&self) -> u64 {
         let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
         self.health.storage.lost_stripes.saturating_sub(unreadable)

@@ -106,9 +106,6 @@ pub struct FileFinding {
 
 impl FileSystemCheck {
     /// Checks files up to the next one that is not whole. `None` after the last file.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn next_finding(&mut self) -> Result<Option<FileFinding>> {
         while self.found.is_empty()
             && let Some(StoredBatch { files, stripes }) = self.files.next_batch().await?
@@ -164,7 +161,6 @@ impl FileSystemCheck {
     }
 
     /// The storage nodes at the beginning of the check.
-    #[must_use]
     pub fn nodes(&self) -> &[NodeRecord] {
         &self.comparison.nodes
     }

@@ -27,9 +27,6 @@ const REASON_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Finds out whether all files are safe, as `torchfs status` does. It takes some seconds if a node has just ended or
 /// stripes may be lost. [`Client::health`] is only the leader's part, in one request.
-///
-/// # Errors
-/// `Unavailable` if metadata does not answer.
 pub async fn health(client: &Client) -> Result<HealthReport> {
     health_boxed(client).await
 }

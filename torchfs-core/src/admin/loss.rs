@@ -32,9 +32,6 @@ pub(super) struct LossCheck {
 }
 
 /// Reads stripes that may be lost. `None` if none could be read in time.
-///
-/// # Errors
-/// If the leader does not answer.
 pub(super) async fn check(client: &Client, endpoint: &Endpoint, leader: &str) -> Result<Option<LossCheck>> {
     let suspects = suspect_stripes(leader, endpoint).await?;
     let (mut found, is_repaired) = (LossCheck::default(), suspects.is_empty());

@@ -168,7 +168,6 @@ pub struct MachineSummary {
 
 impl MachineSummary {
     /// All machines, by rack.
-    #[must_use]
     pub fn all(findings: &HealthFindings) -> Vec<Self> {
         let nodes = findings.storage_nodes();
         let of = |machine: &StorageMachine| {

@@ -36,7 +36,6 @@ pub async fn remove_metadata_node(client: &Client, id: MetaId) -> Result<()> {
 }
 
 /// What `torchfs_meta::backup::save` reads a backup from. That crate has the format of backups.
-#[must_use]
 pub fn backup_source(client: &Client) -> &dyn MetaStore {
     &**client.meta().store()
 }

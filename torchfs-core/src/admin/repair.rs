@@ -112,15 +112,11 @@ impl FileRepair {
     }
 
     /// What the checks have found so far.
-    #[must_use]
     pub fn report(&self) -> &RepairReport {
         &self.report
     }
 
     /// Waits until the checked files are whole, or cannot become so. `progress` counts stripes as its files.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn finish(self, progress: &Progress) -> Result<RepairReport> {
         self.client.home().clone().run(self.wait_for_repairs(progress)).await
     }

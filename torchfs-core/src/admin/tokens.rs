@@ -108,13 +108,11 @@ pub struct TokenList {
 
 impl TokenList {
     /// The storage node that joined without a token and has this one instead.
-    #[must_use]
     pub fn node_of(&self, token: TokenId) -> Option<NodeId> {
         self.nodes.iter().find(|node| TokenId::of_node(node.uuid) == token).map(|node| node.id)
     }
 
     /// The name and the scope of a token; `None` if it has neither.
-    #[must_use]
     pub fn description(&self, token: TokenId) -> Option<&TokenDescription> {
         self.descriptions.get(&token)
     }
@@ -234,7 +232,6 @@ pub async fn revoke_token(client: &Client, token: TokenId) -> Result<()> {
 }
 
 /// The id with which a pasted token begins.
-#[must_use]
 pub fn token_id_in(text: &str) -> Option<TokenId> {
     text.trim_matches(|c: char| !c.is_alphanumeric()).split('-').next()?.parse().ok()
 }

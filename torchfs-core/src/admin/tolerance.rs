@@ -23,7 +23,6 @@ pub async fn set_tolerance(client: &Client, machines: Option<u8>, racks: Option<
 impl HealthFindings {
     /// The tolerance, and the free space with other ones. `None` for a single machine.
     #[doc(hidden)]
-    #[must_use]
     pub fn tolerance_summary(&self) -> Option<String> {
         let report = self.tolerance.filter(|_| self.machines().len() > 1)?;
         let FailureCounts { machines, racks } = report.present.failures;

@@ -47,10 +47,7 @@ impl ArchiveFile {
         }
     }
 
-    /// Checks that the archive still has this version.
-    ///
-    /// # Errors
-    /// `Conflict` if it has another one.
+    /// Checks that the archive still has this version. Fails with `Conflict` if it has another one.
     pub fn check_unchanged(&self) -> Result<()> {
         let is_unchanged = match self {
             ArchiveFile::Stored(client, content) => {
@@ -79,10 +76,7 @@ pub fn cause_of(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// The position after a seek in `size` bytes.
-///
-/// # Errors
-/// If it is negative.
+/// The position after a seek in `size` bytes. Fails if it is negative.
 pub fn sought(to: SeekFrom, position: u64, size: u64) -> io::Result<u64> {
     let position = match to {
         SeekFrom::Start(position) => Some(position),

@@ -29,9 +29,6 @@ pub struct IndexReport {
 impl Client {
     /// Builds the index of a snapshot, or replaces the index `outdated`. `is_wanted` gets the bytes of all archives and text
     /// files; `None` if it declines.
-    ///
-    /// # Errors
-    /// As [`Client::begin_index`].
     pub fn build_index<'a>(
         &'a self,
         path: &'a RemotePath,

@@ -93,9 +93,6 @@ pub struct FoundMember {
 }
 
 /// Finds where all members are, and reads only their headers.
-///
-/// # Errors
-/// As [`each_member`], and those of `visit`.
 pub fn scan(input: &mut impl TarStream, mut visit: impl FnMut(TarExtent) -> io::Result<()>) -> io::Result<()> {
     each_member(input, &mut |input, member| {
         let FoundMember { header: MemberHeader { name, kind, .. }, start, is_sparse, data_bytes, .. } = member;
@@ -105,9 +102,7 @@ pub fn scan(input: &mut impl TarStream, mut visit: impl FnMut(TarExtent) -> io::
 }
 
 /// `consume` reads or skips the data of a member.
-///
-/// # Errors
-/// Those of `input` and `consume`; `UnexpectedEof` for a truncated archive; others for a damaged one.
+/// A truncated archive fails with `UnexpectedEof`, and a damaged one with another kind.
 pub fn each_member<S: TarStream>(
     input: &mut S,
     consume: &mut dyn FnMut(&mut S, FoundMember) -> io::Result<()>,
@@ -144,9 +139,6 @@ pub fn each_member<S: TarStream>(
 }
 
 /// Reads the next block. It is shorter at the end of the input.
-///
-/// # Errors
-/// Those of `input`.
 pub fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut block = Vec::with_capacity(BLOCK_BYTES as usize);
     input.take(BLOCK_BYTES).read_to_end(&mut block)?;

@@ -30,10 +30,7 @@ pub struct TarRecords {
 }
 
 impl TarRecords {
-    /// Adds records of the form `LENGTH KEY=VALUE\n`. A value may contain any bytes.
-    ///
-    /// # Errors
-    /// If a record is malformed.
+    /// Adds records of the form `LENGTH KEY=VALUE\n`. A value may contain any bytes. Fails if a record is malformed.
     pub fn add_pax(&mut self, mut records: &[u8]) -> io::Result<()> {
         while records.first().is_some_and(|&byte| byte != 0) {
             let added = self.add_first(records);
@@ -84,9 +81,7 @@ impl TarRecords {
     }
 
     /// Reads the map of GNU's own sparse format, which begins in the header and may continue behind it.
-    ///
-    /// # Errors
-    /// Those of `input`, or if the map is malformed.
+    /// Fails if the map is malformed.
     pub fn read_gnu_map(&mut self, header: &tar::Header, input: &mut dyn Read) -> io::Result<()> {
         let header = header.as_gnu().ok_or_else(invalid_map)?;
         self.sparse_size = Some(header.real_size()?);
@@ -109,9 +104,6 @@ impl TarRecords {
 
     /// Reads a map from the beginning of a member's data: lines with the number of ranges, then their offsets and lengths.
     /// Returns its size, which is whole blocks.
-    ///
-    /// # Errors
-    /// As [`TarRecords::read_gnu_map`].
     pub fn read_map_in_data(&mut self, input: &mut dyn Read) -> io::Result<u64> {
         let (mut numbers, mut line, mut block) = (Vec::new(), Vec::new(), [0; BLOCK_BYTES as usize]);
         for blocks in 1..=EXTENSION_BYTES_MAX / BLOCK_BYTES {
@@ -132,9 +124,7 @@ impl TarRecords {
     }
 
     /// The size of a file with `data_bytes` in the archive, and the ranges that these bytes fill.
-    ///
-    /// # Errors
-    /// If the sparse map does not fit them.
+    /// Fails if the sparse map does not fit them.
     pub fn data_ranges(&self, data_bytes: u64) -> io::Result<(u64, Vec<Range<u64>>)> {
         let (size, map) = match self.sparse_size {
             Some(size) => (size, &self.sparse_map[..]),

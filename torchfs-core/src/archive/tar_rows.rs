@@ -19,9 +19,7 @@ use std::sync::Arc;
 const MEMBERS_MAX: usize = 1 << 24;
 
 /// The rows for an index. Also returns why the members are left out, if they are.
-///
-/// # Errors
-/// If the cluster cannot deliver the archive.
+/// Fails if the cluster cannot deliver the archive.
 pub fn archive_rows(
     client: Client,
     content: FileContent,

@@ -85,13 +85,11 @@ impl PendingPart {
 
 impl PendingFetch {
     /// The file.
-    #[must_use]
     pub fn key(&self) -> FileKey {
         self.key
     }
 
     /// Its length.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.len
     }
@@ -102,13 +100,11 @@ impl PendingFetch {
     }
 
     /// Whether the whole file is still to be delivered.
-    #[must_use]
     pub fn is_untouched(&self) -> bool {
         self.parts.iter().map(PendingPart::bytes).sum::<u64>() == self.len
     }
 
     /// The range to deliver next, at most 16 MiB. `None` if nothing is left.
-    #[must_use]
     pub fn next_range(&self) -> Option<Range<u64>> {
         self.parts.front().map(|part| part.range.clone())
     }
@@ -280,7 +276,6 @@ impl Cache {
     /// a miss.
     ///
     /// Returns the file, opened as by [`Cache::open_file`]. So it cannot be evicted between this call and the first read.
-    #[must_use]
     pub fn opened(&self, file: DataFile) -> Option<CachedFile> {
         let pinned;
         let (changed, may_have_work, announced, position) = {
@@ -325,7 +320,6 @@ impl Cache {
     }
 
     /// As [`CachedFile::with_content`], for a file that is opened soon. This counts neither as an open nor as a read.
-    #[must_use]
     pub fn with_content<T>(&self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let entry = {
             let mut index = self.shared.index();
@@ -344,14 +338,12 @@ impl Cache {
     }
 
     /// How far each epoch that was announced without a name is read, by number.
-    #[must_use]
     pub fn progress(&self) -> Vec<EpochProgress> {
         let index = self.shared.index();
         index.residency.timeline().progress().filter(|epoch| epoch.epoch < PREDICTED_EPOCHS).collect()
     }
 
     /// How far each epoch of each name is read.
-    #[must_use]
     pub fn named_progress(&self) -> Vec<(OrderName, EpochProgress)> {
         let index = self.shared.index();
         let named = index.residency.timelines().filter_map(|(name, timeline)| Some((name?, timeline)));
@@ -359,13 +351,11 @@ impl Cache {
     }
 
     /// Statistics of each epoch, the latest last.
-    #[must_use]
     pub fn epochs(&self) -> Vec<EpochStats> {
         self.epoch_rows().into_iter().map(|row| row.stats).collect()
     }
 
     /// As [`Cache::epochs`], with the names of their orders.
-    #[must_use]
     pub fn epoch_rows(&self) -> Vec<EpochRow> {
         self.shared.epochs.lock().stats()
     }

@@ -68,13 +68,11 @@ impl CachedFile {
     }
 
     /// Whether an announced order contained the file when it was [opened](super::Cache::opened).
-    #[must_use]
     pub fn is_announced(&self) -> bool {
         self.announced.is_some()
     }
 
     /// The file after this one in the announced order when it was [opened](super::Cache::opened).
-    #[must_use]
     pub fn next_announced(&self) -> Option<DataFile> {
         self.announced?.next
     }
@@ -85,7 +83,6 @@ impl CachedFile {
 
     /// Calls `use_content` with the whole content of a file of at most 1 MiB, if it can be read without waiting for
     /// storage or the disk. Returns its result, or `None` if it was not called.
-    #[must_use]
     pub fn with_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         self.peek_content(use_content).inspect(|_| self.note_read_whole())
     }

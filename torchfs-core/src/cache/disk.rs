@@ -95,10 +95,8 @@ impl SpareFiles {
 impl Disk {
     /// Locks a directory for this process, and creates it if necessary. Returns the records of the files that it
     /// contains of this cluster.
-    ///
-    /// # Errors
-    /// `Conflict` if too many processes use the directory, `InvalidInput` if it contains anything but a cache, or what
-    /// the operating system reports.
+    /// Fails with `Conflict` if too many processes use the directory, and `InvalidInput` if it contains anything but a
+    /// cache.
     pub fn open(root: &Path, cluster: ClusterId) -> Result<(Disk, Vec<IndexRecord>)> {
         Disk::open_locked(CacheLock::take(root)?, cluster)
     }
@@ -159,10 +157,7 @@ impl Disk {
     }
 
     /// Opens a file that has some of its content.
-    ///
-    /// # Errors
-    /// `Corrupt` if it has another length or hard links, `NotFound` if it was deleted, or what the operating system
-    /// reports.
+    /// Fails with `Corrupt` if it has another length or hard links, and `NotFound` if it was deleted.
     pub fn open_file(&self, name: u64, len: u64) -> Result<File> {
         self.open_own(name, Some(len))
     }
@@ -202,9 +197,6 @@ impl Disk {
 
     /// Opens a file that has none of its content, and creates it with its full length if necessary. A new file may
     /// contain bytes of another one.
-    ///
-    /// # Errors
-    /// What the operating system reports.
     pub fn make_file(&self, name: u64, len: u64) -> Result<File> {
         let path = self.path(name);
         if takes_spare(len) {
@@ -301,10 +293,7 @@ impl Disk {
         }
     }
 
-    /// Adds records to the index.
-    ///
-    /// # Errors
-    /// What the operating system reports. The files are then not found after a restart.
+    /// Adds records to the index. After a failure, a restart does not find the files.
     pub fn complete(&self, records: &[IndexRecord], is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
         let Some((index, _)) = &self.opened else { return Ok(()) };
         index.append(records)?;
@@ -364,17 +353,11 @@ pub(super) fn punch(file: &File, range: Range<u64>) -> bool {
 }
 
 /// Writes to a cache file at a position.
-///
-/// # Errors
-/// What the operating system reports.
 pub(super) fn write_at(file: &File, bytes: &[u8], offset: u64) -> Result<()> {
     file.write_all_at(bytes, offset).io(|| "write to the cache")
 }
 
 /// Writes the pieces of a whole chunk past the page cache.
-///
-/// # Errors
-/// What the operating system reports.
 pub(super) fn write_direct(file: &File, pieces: impl Iterator<Item = Bytes>, offset: u64) -> Result<()> {
     let (mut chunk, mut at) = (AlignedBuffer::take(super::CHUNK_BYTES as usize), 0);
     for piece in pieces {
@@ -391,10 +374,7 @@ pub(super) fn read_nonblocking(file: &File, out: &mut [u8], offset: u64) -> bool
     preadv2(file, &mut [IoSliceMut::new(out)], offset, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == bytes)
 }
 
-/// Reads a range of a cache file.
-///
-/// # Errors
-/// What the operating system reports, or `Io` if the file ends before.
+/// Reads a range of a cache file. Fails with `Io` if the file ends before the range does.
 pub(super) fn read_range(file: &File, range: Range<u64>) -> Result<Bytes> {
     let len = (range.end - range.start) as usize;
     buffer_pool::fill(len, |bytes| file.read_exact_at(bytes, range.start)).io(|| "read from the cache")

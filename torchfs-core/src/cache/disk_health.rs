@@ -76,7 +76,6 @@ pub(crate) fn is_disk_failure(error: &Error) -> bool {
 /// Whether an error of a cache directory shows a full or failed disk, and no wrong setting. A client then starts without
 /// the disk. A read-only file system has failed only if it has a cache.
 #[doc(hidden)]
-#[must_use]
 pub fn is_full_or_failed(dir: &Path, error: &Error) -> bool {
     match error.kind() {
         ErrorKind::NoSpace => true,

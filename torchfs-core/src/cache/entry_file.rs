@@ -166,10 +166,7 @@ impl EntryHold {
     }
 
     /// Writes whole pages. With `is_direct`, whole chunks pass the page cache. Returns how many bytes were not stored
-    /// before. Blocks on the disk.
-    ///
-    /// # Errors
-    /// What the operating system reports. None of the bytes is stored then.
+    /// before. Blocks on the disk. After a failure, none of the bytes is stored.
     pub fn write(&self, fetched: &FetchedRange, is_direct: bool) -> Result<u64> {
         let content = self.entry.content.read();
         let had_file = match &*self.entry.state() {

@@ -79,7 +79,6 @@ impl AddAssign for LoopTime {
 
 impl EpochRow {
     /// Whether the machine has too few processors for the readers. That overrules [`EpochStats::bottleneck`].
-    #[must_use]
     pub fn lacks_processors(&self) -> bool {
         ThreadTime { time: self.stats.reader_time, processor_us: self.processor_us }.lacks_processors()
     }

@@ -151,9 +151,6 @@ impl IndexTail {
 impl IndexFile {
     /// Reads the index of a directory, up to the first damaged record. It has no records if it is of another cluster or
     /// format.
-    ///
-    /// # Errors
-    /// What the operating system reports.
     pub fn read(dir: &Path, cluster: ClusterId) -> Result<StoredIndex> {
         let path = dir.join("index");
         match std::fs::read(&path) {
@@ -169,9 +166,6 @@ impl IndexFile {
 
     /// Replaces the index of a directory. The new one is synced: after a power cut, a file system may keep the name of
     /// a new file without its content.
-    ///
-    /// # Errors
-    /// What the operating system reports.
     pub fn create(dir: &Path, cluster: ClusterId, records: &[IndexRecord]) -> Result<IndexFile> {
         let mut bytes = header(cluster);
         for record in records {
@@ -194,19 +188,14 @@ impl IndexFile {
         Some(IndexFile { dir: dir.to_owned(), cluster, tail, rewriting: Mutex::default() })
     }
 
-    /// Adds files.
-    ///
-    /// # Errors
-    /// What the operating system reports. The files are then not found after a restart.
+    /// Adds files. After a failure, a restart does not find the files.
     pub fn append(&self, records: &[IndexRecord]) -> Result<()> {
         let bytes = records.iter().map(encode).collect::<Result<Vec<_>>>()?.concat();
         self.tail.lock().append(&bytes).io(|| format!("write to {}", self.path().display()))
     }
 
     /// If the index has doubled, rewrites it with the cached files only. Other threads can append in the meantime.
-    ///
-    /// # Errors
-    /// What the operating system reports. The old index then stays until it has doubled again.
+    /// After a failure, the old index stays until it has doubled again.
     pub fn rewrite_when_due(&self, is_cached: impl Fn(&IndexRecord) -> bool) -> Result<()> {
         let Some(_alone) = self.rewriting.try_lock() else { return Ok(()) };
         let (old, bytes) = {

@@ -28,8 +28,7 @@ struct FetchedPieces {
 }
 
 impl FetchedRange {
-    /// # Errors
-    /// `Io` if the pieces do not have the length of the range.
+    /// Fails with `Io` if the pieces do not have the length of the range.
     pub fn new(range: Range<u64>, pieces: Vec<Bytes>) -> Result<Self> {
         let bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
         if bytes != range.end - range.start {

@@ -71,7 +71,6 @@ fn further_number(dir: &Path) -> Option<u32> {
 
 /// The cache directory that was given to the process with this [directory](crate::cache::Cache::dir).
 #[doc(hidden)]
-#[must_use]
 pub fn root_of_instance(dir: &Path) -> &Path {
     let is_root = |root: &&Path| further_number(dir).is_some_and(|number| instance_dir(root, number) == dir);
     dir.ancestors().nth(2).filter(|root| is_root(root) && root.join("index").exists()).unwrap_or(dir)
@@ -93,18 +92,12 @@ pub struct CacheLock {
 
 impl CacheLock {
     /// Locks the first directory that no other process has locked. Blocks on the disk.
-    ///
-    /// # Errors
-    /// As [`CacheBuilder::open`](super::CacheBuilder::open).
     pub fn take(root: &Path) -> Result<CacheLock> {
         lock_instance_dir(root)
     }
 
     /// Makes this process the holder of a lock that it has received. Takes a new one if the directory was deleted,
     /// or if its disk was replaced.
-    ///
-    /// # Errors
-    /// As [`CacheLock::take`].
     pub fn inherit(self, root: &Path) -> Result<CacheLock> {
         let is_replaced = |held: &Metadata| match self.dir.join("lock").metadata() {
             Ok(found) => (found.dev(), found.ino()) != (held.dev(), held.ino()),

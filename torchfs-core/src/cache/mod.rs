@@ -447,13 +447,11 @@ impl Cache {
     }
 
     /// The directory of this process: the one that was given or, if other processes use it too, a subdirectory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.shared.disk.dir()
     }
 
     /// The name of the eviction policy, and the prefetch policy.
-    #[must_use]
     pub fn policies(&self) -> (&'static str, Prefetch) {
         self.shared.policies
     }
@@ -465,9 +463,6 @@ impl Cache {
 
     /// Returns the whole content of a file of `len` bytes, and counts as an open. What is not in the cache is fetched
     /// from `source`.
-    ///
-    /// # Errors
-    /// What `source` reports.
     pub async fn read_file(&self, key: FileKey, len: u64, source: impl ByteSource) -> Result<Bytes> {
         match self.opened(DataFile { key, bytes: len }) {
             Some(file) => file.read(&(Arc::new(source) as Arc<dyn ByteSource>), 0..len).await,
@@ -482,7 +477,6 @@ impl Cache {
     /// Returns `None` if the file is empty or larger than 4 TiB, if the cache has no space at all, or if it has the same
     /// version with another length. Such a version belongs to another history of the cluster, and must not be mixed with
     /// this one.
-    #[must_use]
     pub fn open_file(&self, key: FileKey, len: u64) -> Option<CachedFile> {
         self.open_in(&mut self.shared.index(), key, len)
     }
@@ -534,13 +528,11 @@ impl Cache {
     }
 
     /// The failures of its disk since the cache was opened.
-    #[must_use]
     pub fn disk_stats(&self) -> CacheDiskStats {
         self.disk_health().stats()
     }
 
     /// Statistics since the cache was opened.
-    #[must_use]
     pub fn stats(&self) -> CacheStats {
         let counters = &self.shared.counters;
         let used_bytes = self.shared.store.used_bytes(&self.shared);

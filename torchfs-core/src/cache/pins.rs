@@ -47,10 +47,7 @@ impl PinFile {
         })
     }
 
-    /// Replaces the pinned paths.
-    ///
-    /// # Errors
-    /// What the operating system reports. The old pins then stay.
+    /// Replaces the pinned paths. After a failure, the old pins stay.
     pub fn write(&self, pins: &[PinnedPath]) -> Result<()> {
         private_dir::replace_file(&self.dir.join("pins"), &self.dir.join("pins.new"), &encode(pins, self.cluster)?)
     }
@@ -62,10 +59,7 @@ impl Cache {
         self.shared.pins.read()
     }
 
-    /// Stores the pinned paths for the next start. Blocks on the disk.
-    ///
-    /// # Errors
-    /// What the operating system reports. The old pins then stay.
+    /// Stores the pinned paths for the next start. Blocks on the disk. After a failure, the old pins stay.
     pub(crate) fn set_pins(&self, pins: &[PinnedPath]) -> Result<()> {
         self.shared.pins.write(pins)
     }

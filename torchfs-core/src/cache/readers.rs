@@ -73,19 +73,16 @@ pub struct AnsweredRequest {
 
 impl ReaderTime {
     /// The whole time.
-    #[must_use]
     pub fn total_us(&self) -> u64 {
         self.compute_us + self.waited_us()
     }
 
     /// The time that readers waited.
-    #[must_use]
     pub fn waited_us(&self) -> u64 {
         self.storage_us + self.metadata_us + self.mount_us
     }
 
     /// What took most of the time. Waiting counts only from a tenth of the time. `None` if there was no reader.
-    #[must_use]
     pub fn bottleneck(&self) -> Option<Bottleneck> {
         let (total, waited) = (self.total_us(), self.waited_us());
         if total == 0 {

@@ -50,9 +50,6 @@ impl UncachedFile {
     }
 
     /// Reads a range that lies within the file.
-    ///
-    /// # Errors
-    /// What `source` reports.
     pub async fn read(&self, source: &Arc<dyn ByteSource>, range: Range<u64>) -> Result<Bytes> {
         let shared = self.cache.as_ref().map(|cache| &cache.shared);
         if let Some(shared) = shared.filter(|_| self.len >= SLICED_BYTES_MIN && !range.is_empty()) {
@@ -75,10 +72,7 @@ pub(super) struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// Returns the bytes in the pieces in which it has found them.
-    ///
-    /// # Errors
-    /// What the source reports. A failure of the cache is not an error.
+    /// Returns the bytes in the pieces in which it has found them. A failure of the cache is not an error.
     pub fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Vec<Bytes>>> {
         Box::pin(async move {
             let (mut out, mut has_waited) = (Vec::new(), false);

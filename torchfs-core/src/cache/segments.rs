@@ -49,9 +49,7 @@ fn are_adjacent((place, len): (SegmentPlace, u64), next: SegmentPlace) -> bool {
 
 impl Shared {
     /// Stores the contents of entries in a new segment. Returns for each whether it is a member. Blocks on the disk.
-    ///
-    /// # Errors
-    /// What the operating system reports. None is stored then.
+    /// After a failure, none is stored.
     pub(super) fn write_segment(self: &Arc<Self>, files: &[(&CacheEntry, &Bytes)]) -> Result<Vec<bool>> {
         let (segment, mut slices, mut places, mut end) = (self.disk.new_name(), Vec::new(), Vec::new(), 0);
         for (entry, content) in files {

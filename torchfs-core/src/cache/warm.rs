@@ -61,7 +61,6 @@ pub struct CacheCoverage {
 
 impl CacheCoverage {
     /// Whether every file is completely cached.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.cached_files == self.files
     }
@@ -86,7 +85,6 @@ pub struct Warming {
 
 impl Warming {
     /// The progress so far.
-    #[must_use]
     pub fn warmth(&self) -> CacheCoverage {
         self.look(|list| list.map(WarmList::coverage).unwrap_or_default())
     }
@@ -217,7 +215,6 @@ enum FetchStatus {
 impl Cache {
     /// Starts to fetch files into the cache: those of `order`, by index, or all as listed. Examines each of them first,
     /// which may block on the disk.
-    #[must_use]
     pub fn warm(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> Warming {
         let (list, cached) = self.shared.select(files, order);
         // The user needs these files, so they are evicted later than others.
@@ -231,13 +228,11 @@ impl Cache {
     }
 
     /// How much of some files is cached. Fetches nothing, and may block on the disk.
-    #[must_use]
     pub fn warmth(&self, files: &Arc<Dataset>, order: Option<Vec<u32>>) -> CacheCoverage {
         self.shared.select(files, order).0.coverage()
     }
 
     /// Whether anything is left to fetch for a [`Warming`].
-    #[must_use]
     pub fn is_warming(&self) -> bool {
         self.shared.index().warmings.has_pending()
     }

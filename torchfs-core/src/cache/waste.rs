@@ -58,7 +58,6 @@ struct WasteSum {
 impl TrafficWaste {
     /// The waste of the latest epochs, as far back as they are wasteful together. Concurrent orders count for each other's
     /// epochs, so no single one is judged.
-    #[must_use]
     pub fn of_epochs(rows: &[EpochRow]) -> Option<TrafficWaste> {
         let mut sum = WasteSum::default();
         let mut found = None;
@@ -75,7 +74,6 @@ impl TrafficWaste {
     }
 
     /// The waste of a client without epochs, which has sent so many read `requests`.
-    #[must_use]
     pub fn of_total(traffic: TrafficStats, requests: u64) -> Option<TrafficWaste> {
         let cause = if is_degraded(traffic, requests) {
             WasteCause::DegradedReads

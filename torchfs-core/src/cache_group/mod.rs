@@ -97,7 +97,6 @@ pub(crate) struct CacheGroup {
 
 impl CacheGroupOptions {
     /// The defaults for the group with this name.
-    #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         CacheGroupOptions { name: name.into(), size_bytes: None, listen: None, serves: true }
     }

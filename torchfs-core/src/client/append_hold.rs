@@ -24,7 +24,6 @@ pub struct AppendHold {
 
 impl AppendHold {
     /// Holds nothing yet.
-    #[must_use]
     pub fn new(client: &Client) -> Self {
         let session = MetaSession::new(client.meta().store().clone());
         let delegation = DelegationId::first();
@@ -79,7 +78,6 @@ impl AppendHold {
     }
 
     /// Whether a release is needed.
-    #[must_use]
     pub fn is_requested(&self) -> bool {
         self.is_requested
     }

@@ -153,9 +153,7 @@ impl ClientBuilder {
     }
 
     /// Takes the settings that it lacks from a job. With a directory, that includes a cache there, and its group.
-    ///
-    /// # Errors
-    /// If the size of the directory's disk cannot be read.
+    /// Fails if the size of the directory's disk cannot be read.
     #[doc(hidden)]
     pub fn for_job(mut self, job: &JobSettings, cache_dir: Option<PathBuf>) -> Result<Self> {
         self.patience.default_to(job.retry_timeout);
@@ -546,7 +544,6 @@ impl Client {
 
     /// Whether its token has a scope. The answer changes when its credentials are replaced.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_scoped(&self) -> bool {
         self.stripes().is_scoped()
     }

@@ -123,7 +123,6 @@ pub(super) fn introduction(kind: Option<PeerKind>) -> Introduction {
 impl Client {
     /// The cluster; `None` unless the client is connected over the network.
     #[doc(hidden)]
-    #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.endpoint().ok()?.cluster()
     }
@@ -140,9 +139,7 @@ impl Client {
     }
 
     /// Connects once more, as a new process with the same settings would, and opens the `changed` files.
-    ///
-    /// # Errors
-    /// What would keep that process waiting, or from restoring their changes.
+    /// Fails with the error that would keep that process waiting, or stop it from restoring their changes.
     #[doc(hidden)]
     pub fn check_reconnect(&self, changed: Vec<InodeId>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {

@@ -9,9 +9,6 @@ use std::sync::Arc;
 impl Client {
     /// A client of a new, empty cluster inside this process, for tests and examples. It has six storage nodes and lasts
     /// as long as the client. [`ClientBuilder::build_with`](super::ClientBuilder::build_with) offers more control.
-    ///
-    /// # Errors
-    /// None in practice.
     pub async fn in_memory() -> Result<Client> {
         let (meta, stores) = (MemoryMeta::with_nodes(6), MemoryStores::with_nodes(6));
         Client::builder().build_with(Arc::new(meta), Arc::new(stores)).await

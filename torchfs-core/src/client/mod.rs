@@ -298,25 +298,21 @@ impl Client {
     }
 
     /// Names, attributes and changes by inode.
-    #[must_use]
     pub fn namespace(&self) -> &Namespace {
         &self.inner.namespace
     }
 
     /// Reads many ranges of many files together.
-    #[must_use]
     pub fn content(&self) -> &RangeReader {
         &self.inner.content
     }
 
     /// The metadata session below the [namespace](Client::namespace), for requests about the cluster.
-    #[must_use]
     pub fn meta(&self) -> &MetaSession {
         self.namespace().session()
     }
 
     /// Stripe I/O over the cluster's nodes.
-    #[must_use]
     pub fn stripes(&self) -> &StripeIo {
         self.upload_stripes.as_ref().unwrap_or(&self.inner.stripes)
     }
@@ -344,14 +340,12 @@ impl Client {
 
     /// The directory of the cache, if there is one. It is the configured directory or, if other clients use that too, a
     /// directory inside it. It also holds writes that could not be committed; see [`unsaved_writes`].
-    #[must_use]
     pub fn cache_dir(&self) -> Option<&Path> {
         self.inner.recovery.as_ref().map(|recovery| recovery.cache_dir())
     }
 
     /// The outage that operations of this client wait for, if they have a [retry timeout](ClientBuilder::patience). Writes
     /// need metadata, so an outage of metadata hides one of storage nodes.
-    #[must_use]
     pub fn outage(&self) -> Option<Outage> {
         let storage = || self.inner.patience.storage_outage().map(Outage::StorageNodes);
         self.meta().outage().map(Outage::Metadata).or_else(storage)

@@ -172,9 +172,6 @@ impl Client {
     }
 
     /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
-    ///
-    /// # Errors
-    /// `WrongCluster`, or errors of metadata.
     #[doc(hidden)]
     pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
         self.check_cluster(lost).await?;
@@ -186,9 +183,6 @@ impl Client {
     }
 
     /// A present path of the file of an unsaved write; `None` if it has no name that this client can find.
-    ///
-    /// # Errors
-    /// `WrongCluster`, or errors of metadata.
     #[doc(hidden)]
     pub async fn unsaved_path(&self, unsaved: &UnsavedWrite) -> Result<Option<Vec<u8>>> {
         self.check_cluster(unsaved).await?;

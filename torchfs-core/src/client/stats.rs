@@ -15,50 +15,42 @@ use tokio::time::Instant;
 
 impl Client {
     /// Counters of the cache; `None` without a cache.
-    #[must_use]
     pub fn cache_stats(&self) -> Option<CacheStats> {
         self.inner.cache.as_ref().map(Cache::stats)
     }
 
     /// The failures of the cache's disk; `None` without a cache.
-    #[must_use]
     pub fn cache_disk_stats(&self) -> Option<CacheDiskStats> {
         self.inner.cache.as_ref().map(Cache::disk_stats)
     }
 
     /// Counters of the [cache group](super::ClientBuilder::cache_group); `None` without one.
-    #[must_use]
     pub fn cache_group_stats(&self) -> Option<CacheGroupStats> {
         self.inner.group.as_ref().map(CacheGroup::stats)
     }
 
     /// When another client of its cache group last asked this one for a shard.
     #[doc(hidden)]
-    #[must_use]
     pub fn last_served(&self) -> Option<Instant> {
         self.inner.group.as_ref()?.last_served()
     }
 
     /// The [memory budget](super::ClientBuilder::memory).
-    #[must_use]
     pub fn memory(&self) -> MemoryBudget {
         self.inner.memory
     }
 
     /// The name of the eviction policy and the prefetch policy of the cache; `None` without a cache.
-    #[must_use]
     pub fn policies(&self) -> Option<(&'static str, Prefetch)> {
         self.inner.cache.as_ref().map(Cache::policies)
     }
 
     /// Cache statistics of the latest epochs, the latest last; `None` without a cache.
-    #[must_use]
     pub fn epochs(&self) -> Option<Vec<EpochStats>> {
         self.inner.cache.as_ref().map(Cache::epochs)
     }
 
     /// As [`Client::epochs`], with the names of their orders and their traffic.
-    #[must_use]
     pub fn epoch_rows(&self) -> Option<Vec<EpochRow>> {
         let cache = self.inner.cache.as_ref()?;
         cache.note_traffic(self.traffic());
@@ -76,19 +68,16 @@ impl Client {
     }
 
     /// What this client has received from storage nodes, and what its readers have got.
-    #[must_use]
     pub fn traffic(&self) -> TrafficStats {
         self.content().traffic()
     }
 
     /// What this client has fetched from the origins of lazy imports, and stored of it.
-    #[must_use]
     pub fn origin_stats(&self) -> OriginStats {
         self.content().origins().stats()
     }
 
     /// Counts and latencies of requests to the cluster.
-    #[must_use]
     pub fn request_stats(&self) -> RequestStats {
         self.inner.requests.stats()
     }

@@ -15,9 +15,6 @@ use std::path::Path;
 impl Vfs<'_> {
     /// Makes metadata refuse the requests of the earlier processes, and ends their delegation. Files that they have
     /// failed to save `since` the mount began cannot be renamed.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn take_over(self, since: Timestamp) -> Result<()> {
         let (cache_dir, meta) = (self.client.cache_dir().map(Path::to_owned), self.client.meta());
         meta.fence().await?;
@@ -51,18 +48,12 @@ impl Vfs<'_> {
 
 /// The entries of `torchfs recover` that the processes of a mount have made in their own cache directory. Blocks on the
 /// disk.
-///
-/// # Errors
-/// Errors of the operating system.
 #[doc(hidden)]
 pub fn unsaved_since(cache_dir: &Path, since: Timestamp) -> Result<Vec<UnsavedWrite>> {
     Ok(own_entries(cache_dir)?.into_iter().filter(|write| write.at() >= since).collect())
 }
 
 /// [`File::report_loss`] for a process that has not reached its cluster. Blocks on the disk.
-///
-/// # Errors
-/// Errors of the operating system.
 #[doc(hidden)]
 pub fn report_loss_offline(
     cache_dir: &Path,

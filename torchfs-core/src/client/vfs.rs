@@ -29,9 +29,6 @@ impl Vfs<'_> {
     }
 
     /// Creates a regular file and opens it for reading and writing. With [`IfExists::Keep`] it opens an existing file.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn create_inode(self, parent: InodeId, name: Name, inode: NewInode, if_exists: IfExists) -> Result<File> {
         let attr = self.client.namespace().create(parent, name.clone(), inode, if_exists).await?;
         if attr.kind == FileKind::File && attr.version == Version::NEW {
@@ -45,9 +42,6 @@ impl Vfs<'_> {
     }
 
     /// Like [`Client::open_inode`], but no `sync` reports the writes that its drop discards. The caller does that.
-    ///
-    /// # Errors
-    /// As [`Client::open_inode`].
     #[doc(hidden)]
     pub async fn open_inode(self, ino: InodeId) -> Result<File> {
         self.client.open_in_mode(ino, None).await
@@ -55,9 +49,6 @@ impl Vfs<'_> {
 
     /// Opens a file for reading that a kernel has opened without a request. During an outage, it gets the version that
     /// was requested last, as an open file would have.
-    ///
-    /// # Errors
-    /// As [`Client::open_inode`].
     #[doc(hidden)]
     pub async fn reopen(self, ino: InodeId) -> Result<File> {
         let namespace = self.client.namespace();
@@ -90,9 +81,6 @@ impl Vfs<'_> {
 
     /// Changes attributes of an inode. If the file has uncommitted writes, their commit keeps a modification time set
     /// here.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn set_attr_inode(self, ino: InodeId, change: AttrChange) -> Result<Attr> {
         let open = self.client.open_files().get(ino);
         if let Some(open) = open {
@@ -107,9 +95,6 @@ impl Vfs<'_> {
     }
 
     /// [`MetaSession::unlink`](crate::meta::MetaSession::unlink), then [`Vfs::name_removed`].
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn unlink(self, parent: InodeId, name: Name) -> Result<Attr> {
         let removed = self.client.namespace().unlink(parent, name).await?;
         self.name_removed(removed.ino).await;
@@ -143,9 +128,6 @@ impl Vfs<'_> {
     }
 
     /// [`MetaSession::link`](crate::meta::MetaSession::link), for a file that may enter a scope.
-    ///
-    /// # Errors
-    /// Errors of the cluster.
     #[doc(hidden)]
     pub async fn link(self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
         self.client.separate_for(&[MetaOp::Link { ino, parent, name: name.clone() }]).await?;
@@ -193,7 +175,6 @@ impl Vfs<'_> {
 
     /// Like [`File::with_content`], for a file that is about to be opened, such as the [next
     /// one of an order](File::next_announced). It counts neither as an open nor as a read.
-    #[must_use]
     pub fn with_content<T>(self, file: DataFile, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let inner = &self.client.inner;
         match inner.orders.records.peek_file(file).filter(|_| file.bytes <= crate::cache::CHUNK_BYTES) {
@@ -204,7 +185,6 @@ impl Vfs<'_> {
 
     /// The unread whole files at some places of an order. They end with the epoch of the place before.
     #[doc(hidden)]
-    #[must_use]
     pub fn unread_files(self, order: Option<&OrderName>, places: Range<u64>) -> Vec<Option<DataFile>> {
         let inner = &self.client.inner;
         let in_memory = order.and_then(|name| inner.orders.records.unread_files(name, places.clone()));
@@ -234,7 +214,6 @@ impl Vfs<'_> {
 
     /// The number of an inode in the whole file system. It differs only for the root of a client with a
     /// [directory](super::ClientBuilder::directory).
-    #[must_use]
     pub fn cluster_inode(self, ino: InodeId) -> InodeId {
         if ino == InodeId::ROOT { self.client.inner.root } else { ino }
     }
@@ -243,7 +222,6 @@ impl Vfs<'_> {
 impl Client {
     /// The interface for mounts.
     #[doc(hidden)]
-    #[must_use]
     pub fn vfs(&self) -> Vfs<'_> {
         Vfs { client: self }
     }

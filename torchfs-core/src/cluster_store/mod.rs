@@ -64,7 +64,6 @@ pub struct ClusterStore {
 
 impl Client {
     /// Its files as an `object_store::ObjectStore`.
-    #[must_use]
     pub fn object_store(&self) -> ClusterStore {
         ClusterStore { client: self.clone() }
     }

@@ -22,7 +22,6 @@ pub fn metadata_addrs(given: &[String]) -> Result<Vec<String>> {
 }
 
 /// The addresses in `given`, else those in the environment variable `TORCHFS_META`. Commas separate addresses in both.
-#[must_use]
 pub fn named_addrs(given: &[String]) -> Vec<String> {
     let mut named = given.join(",");
     if named.is_empty() {

@@ -31,7 +31,6 @@ pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
 
 /// Where the mount of a bucket has its names and its cache. Mounts that share a cache directory share none of that.
 #[doc(hidden)]
-#[must_use]
 pub fn bucket_dir(cache_dir: &Path, mountpoint: &Path) -> PathBuf {
     let name = directory_name(mountpoint);
     // A default cache directory has that name already.

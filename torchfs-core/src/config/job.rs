@@ -69,10 +69,7 @@ impl Default for JobSettings {
 }
 
 impl JobSettings {
-    /// Reads the variables of this process. An empty one counts as unset.
-    ///
-    /// # Errors
-    /// `InvalidInput` that names the variable.
+    /// Reads the variables of this process. An empty one counts as unset. The error names the variable.
     pub fn from_env() -> Result<JobSettings> {
         JobSettings::from_variables(&|name| std::env::var_os(name))
     }
@@ -98,9 +95,7 @@ impl JobSettings {
     }
 
     /// Creates the cache directory with this name. It is below `fallback` if the usual place is not local or not writable.
-    ///
-    /// # Errors
-    /// If it cannot be created, unless its disk is full or has failed.
+    /// Fails if it cannot be created, unless its disk is full or has failed.
     pub fn make_cache_dir(&self, name: &str, fallback: impl FnOnce() -> Result<PathBuf>) -> Result<PathBuf> {
         job_cache_dir(self.cache_dir.as_deref(), name, fallback)
     }

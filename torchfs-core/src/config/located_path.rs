@@ -32,7 +32,6 @@ impl LocatedPath {
 }
 
 /// The path of a URL such as `torchfs:///data/a`. It has no host, so fewer slashes mean the same. `None` for other texts.
-#[must_use]
 pub fn url_path(given: &OsStr) -> Option<RemotePath> {
     given.as_bytes().strip_prefix(b"torchfs:").filter(|path| path.starts_with(b"/")).map(RemotePath::new)
 }

@@ -97,7 +97,6 @@ impl MountedDirectory {
     }
 
     /// The path in TorchFS of a path below the mountpoint.
-    #[must_use]
     pub fn path_in_cluster(&self, path: &Path) -> Vec<u8> {
         let below = path.strip_prefix(&self.point).unwrap_or(Path::new("")).as_os_str().as_bytes();
         let mut found = self.directory.clone();
@@ -111,7 +110,6 @@ impl MountedDirectory {
     }
 
     /// The path on this machine of a path in TorchFS, without `/` at its end. `None` if the mount does not show it.
-    #[must_use]
     pub fn path_on_machine(&self, path: &[u8]) -> Option<PathBuf> {
         let below = Path::new(OsStr::from_bytes(path)).strip_prefix(OsStr::from_bytes(&self.directory)).ok()?;
         Some(if below == Path::new("") { self.point.clone() } else { self.point.join(below) })
@@ -119,47 +117,32 @@ impl MountedDirectory {
 }
 
 /// The mountpoints of TorchFS on this machine, in the order of mounting.
-///
-/// # Errors
-/// If /proc/self/mountinfo cannot be read.
 pub fn mountpoints() -> Result<Vec<PathBuf>> {
     Ok(mounted_directories()?.into_iter().map(|mount| mount.point).collect())
 }
 
 /// The directories of TorchFS that are mounted on this machine, in the order of mounting.
-///
-/// # Errors
-/// If /proc/self/mountinfo cannot be read.
 pub fn mounted_directories() -> Result<Vec<MountedDirectory>> {
     Ok(mounts()?.into_iter().filter_map(MountedDirectory::of).collect())
 }
 
 /// The mount that serves an absolute path without links, if it is a TorchFS. The path itself is not accessed.
-///
-/// # Errors
-/// If /proc/self/mountinfo cannot be read.
 pub fn mount_of(path: &Path) -> Result<Option<MountedDirectory>> {
     Ok(serving(mounts()?, path).and_then(MountedDirectory::of))
 }
 
 /// Whether the source of a mount is a URL. Metadata nodes have a port before their `:/`.
-#[must_use]
 pub fn is_bucket_source(source: &str) -> bool {
     source.split_once("://").is_some_and(|(scheme, _)| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
 
 /// The URL of the mounted bucket that serves an absolute path without links. The path itself is not accessed.
-///
-/// # Errors
-/// If /proc/self/mountinfo cannot be read.
 pub fn bucket_url_of(path: &Path) -> Result<Option<String>> {
     Ok(serving(mounts()?, path).and_then(|mount| mount.bucket_url()))
 }
 
 /// Refuses a path on a mounted bucket, which must not be taken for a path in the default cluster.
-///
-/// # Errors
-/// `InvalidInput` if it is on one.
+/// Fails with `InvalidInput` if it is on one.
 pub fn require_cluster(path: &Path) -> Result<()> {
     let Some(url) = bucket_url_of(path)? else { return Ok(()) };
     let message =

@@ -188,9 +188,6 @@ impl FromStr for KeepTime {
 }
 
 /// Checks the format of a `HOST:PORT`.
-///
-/// # Errors
-/// A message for the user.
 pub fn address(text: &str) -> Result<(), String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
@@ -244,9 +241,7 @@ fn time(text: &str) -> Result<Duration, String> {
 }
 
 /// Splits a text into the number at its beginning and the rest, without the spaces around them.
-///
-/// # Errors
-/// If a comma may be a decimal point or separate thousands.
+/// Fails if a comma may be a decimal point or separate thousands.
 fn split_number(text: &str) -> Result<(&str, &str), String> {
     let text = trimmed(text);
     let text = text.strip_prefix('+').unwrap_or(text);

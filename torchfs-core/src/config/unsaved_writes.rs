@@ -36,9 +36,6 @@ impl UnsavedWrites {
 
     /// Searches the default cache directories of this user, and `others`, such as `torchfs_fuse::cache_dirs()`. Blocks
     /// on the disk.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub fn of_user(others: Vec<PathBuf>) -> Result<UnsavedWrites> {
         let root = cache_root()?;
         let mut found = UnsavedWrites { places: vec![root.clone()], ..UnsavedWrites::default() };

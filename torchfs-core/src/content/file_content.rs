@@ -39,7 +39,6 @@ pub struct ListedStripes(BTreeMap<StripeId, Arc<Stripe>>);
 
 impl ListedStripes {
     /// Takes [`Listing::stripes`](crate::meta::Listing::stripes).
-    #[must_use]
     pub fn new(stripes: Vec<Stripe>) -> Self {
         ListedStripes(stripes.into_iter().map(|stripe| (stripe.id, Arc::new(stripe))).collect())
     }
@@ -54,13 +53,11 @@ impl ListedStripes {
 
 impl FileContent {
     /// The version that [`MetaSession::open`](crate::meta::MetaSession::open) returned.
-    #[must_use]
     pub fn new(attr: Attr, content: Content) -> Self {
         FileContent::of_parts(attr, ExtentMap::new(content.extents), ListedStripes::new(content.stripes).0)
     }
 
     /// The version in a listing [with extents](crate::namespace::DirectoryPages::with_extents).
-    #[must_use]
     pub fn of_entry(entry: &DirEntry, listed: &ListedStripes) -> Self {
         let stripe = |extent: &Extent| Some((extent.stripe, listed.0.get(&extent.stripe)?.clone()));
         let stripes = entry.extents.iter().filter_map(stripe).collect();
@@ -92,7 +89,6 @@ impl FileContent {
     }
 
     /// A listing whose only entry is this version, for [`FileContent::of_entry`].
-    #[must_use]
     pub fn into_listing(self, name: Name) -> Listing {
         let FileContent { attr, extents, stripes, provenance: _, lazy: _, is_complete: _ } = self;
         let entry = DirEntry { name, attr, target: None, extents: extents.extents().to_vec() };
@@ -132,13 +128,11 @@ impl FileContent {
     }
 
     /// The attributes of this version.
-    #[must_use]
     pub fn attr(&self) -> &Attr {
         &self.attr
     }
 
     /// The name of this version's content.
-    #[must_use]
     pub fn key(&self) -> FileKey {
         FileKey { ino: self.attr.ino, version: self.attr.version }
     }
@@ -184,7 +178,6 @@ impl FileContent {
     }
 
     /// The number of bytes that exist only at the origin of a lazy import.
-    #[must_use]
     pub fn origin_bytes(&self) -> u64 {
         origin_bytes(self.extents.extents())
     }

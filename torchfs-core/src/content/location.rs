@@ -106,19 +106,16 @@ impl FileRange {
     }
 
     /// The offsets in the file.
-    #[must_use]
     pub fn offsets(&self) -> Range<u64> {
         self.range.clone()
     }
 
     /// The number of bytes.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.range.end - self.range.start
     }
 
     /// The stripe, if one has the whole range. Ranges of one stripe are best read together.
-    #[must_use]
     pub fn stripe(&self) -> Option<&Stripe> {
         let [(_, only)] = &self.parts[..] else { return None };
         match only {
@@ -128,7 +125,6 @@ impl FileRange {
     }
 
     /// Cuts the range into those that are stored in one piece, and so need not be joined when they arrive.
-    #[must_use]
     pub fn split(self) -> Vec<FileRange> {
         let mut pieces = Vec::new();
         for (part, location) in self.parts {

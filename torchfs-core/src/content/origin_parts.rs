@@ -318,9 +318,7 @@ impl OriginParts {
     }
 
     /// Fetches a part. The result waits until it is stored.
-    ///
-    /// # Errors
-    /// Those of a read, and `PermissionDenied` for a client that may not write.
+    /// Fails with `PermissionDenied` for a client that may not write.
     pub async fn fill(&self, part: &OriginPart) -> Result<impl Future<Output = Result<()>> + Send + use<>> {
         if self.policy == FillPolicy::ReadOnly {
             return Err(Error::new(ErrorKind::PermissionDenied, "read-only credentials cannot store files"));
@@ -330,9 +328,6 @@ impl OriginParts {
     }
 
     /// Fetches a part for a copy of its file. The result waits until it is written, and has its extents and stripes.
-    ///
-    /// # Errors
-    /// Those of a read.
     pub async fn copy(&self, part: &OriginPart) -> Result<impl Future<Output = Result<ContentChange>> + Send + use<>> {
         let (memory, (written, change)) = (self.memory_for(part).await, oneshot::channel());
         match self.shared.fetch(part, part.range.clone()).await? {

@@ -63,14 +63,12 @@ impl RangeReader {
 
     /// A reader that bypasses the cache group, for bytes that are read to be written or checked.
     #[doc(hidden)]
-    #[must_use]
     pub fn without_group(&self) -> RangeReader {
         RangeReader { group: None, ..self.clone() }
     }
 
     /// A reader that tells the cache group that it copies whole files.
     #[doc(hidden)]
-    #[must_use]
     pub fn for_stream(&self) -> RangeReader {
         self.with_intent(ReadIntent::Stream)
     }
@@ -135,9 +133,6 @@ impl RangeReader {
     }
 
     /// Returns the present version of a file.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn open(&self, ino: InodeId) -> Result<FileContent> {
         let (attr, content) = self.namespace.open(ino).await?;
         Ok(FileContent::new(attr, content))
@@ -178,14 +173,12 @@ impl RangeReader {
     }
 
     /// The bytes that a caller should keep requested, so that all sources are busy.
-    #[must_use]
     pub fn window_bytes(&self) -> u64 {
         self.stripe_window_bytes().max(self.origins.window_bytes())
     }
 
     /// As [`RangeReader::window_bytes`], for storage nodes and cache nodes only.
     #[doc(hidden)]
-    #[must_use]
     pub fn stripe_window_bytes(&self) -> u64 {
         self.stripes.read_window_bytes().max(self.group.as_ref().map_or(0, |group| group.window_bytes()))
     }
@@ -200,9 +193,6 @@ impl RangeReader {
     }
 
     /// The URL of the object that has the bytes of a file which are [only at an origin](FileContent::origin_bytes).
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn origin_url(&self, file: &FileContent) -> Result<Option<String>> {
         let call = async {
             let Some(object) = file.origin_object() else { return Ok(None) };

@@ -8,7 +8,6 @@ impl FileRange {
     /// bytes are neither in a stripe nor in a hole; the caller must read those.
     ///
     /// A commit of these extents needs no stripes. It fails with `Stale` if no file uses one of them any more.
-    #[must_use]
     pub fn shared_extents(&self, offset: u64) -> Option<Vec<Extent>> {
         let mut extents = Vec::with_capacity(self.parts.len());
         for (part, location) in &self.parts {

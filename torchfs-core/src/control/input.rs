@@ -39,8 +39,7 @@ pub struct ReservedBytes {
 }
 
 impl ReservedBytes {
-    /// # Errors
-    /// `TooLarge` if the budget has fewer bytes left.
+    /// Fails with `TooLarge` if the budget has fewer bytes left.
     fn add(&mut self, bytes: usize) -> Result<()> {
         let is_small = self.bytes.saturating_add(bytes) <= TEXT_BYTES_MIN;
         let mut used = self.budget.used.lock();
@@ -129,9 +128,7 @@ impl ControlInput {
     }
 
     /// Returns the text. Blocks the thread if the text is large.
-    ///
-    /// # Errors
-    /// If a write has failed, or the temporary file cannot be read.
+    /// Fails if a write has failed, or the temporary file cannot be read.
     pub fn bytes(&self) -> Result<&[u8]> {
         match (self.failure.get(), &self.overflow) {
             (Some(failure), _) => Err(failure.clone()),
@@ -154,10 +151,8 @@ impl ControlInput {
     }
 
     /// Appends to the text. `offset`, if given, must be its end. After a failure, the text is invalid.
-    ///
-    /// # Errors
-    /// `InvalidInput` for another offset. `TooLarge` if this user is writing more than 256 MiB, or all users together
-    /// more than 1 GiB.
+    /// Fails with `InvalidInput` for another offset. It also fails with `TooLarge` if this user is writing more than
+    /// 256 MiB, or all users together more than 1 GiB.
     pub fn write(&mut self, offset: Option<u64>, data: &[u8]) -> Result<()> {
         self.add(offset, data).inspect_err(|error| self.fail(error))
     }
@@ -187,9 +182,6 @@ impl ControlInput {
     }
 
     /// Returns the text and its part of the budget. Keep that part as long as the data made from the text.
-    ///
-    /// # Errors
-    /// As [`ControlInput::bytes`].
     pub fn into_parts(self) -> Result<(Vec<u8>, ReservedBytes)> {
         match (self.failure.into_inner(), self.overflow) {
             (Some(failure), _) => Err(failure),

@@ -24,7 +24,6 @@ use std::path::Path;
 
 /// Returns `.torchfs/schedule` and `.torchfs/control` of the mount on `mountpoint`. Texts that are being written to
 /// them share one limit.
-#[must_use]
 pub fn files(mountpoint: &Path) -> (ScheduleFile, ControlFile) {
     let budget = ByteBudget::default();
     (ScheduleFile::new(mountpoint.to_owned(), budget.clone()), ControlFile::new(mountpoint.to_owned(), budget))

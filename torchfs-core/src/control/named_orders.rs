@@ -50,9 +50,7 @@ struct NameOwner {
 
 impl OrderEnd {
     /// The end that a text asks for. `process` opened the file, which has the number `open_file`.
-    ///
-    /// # Errors
-    /// `Unsupported` if the process cannot be watched.
+    /// Fails with `Unsupported` if the process cannot be watched.
     pub fn new(until: Option<Until>, process: Option<u32>, open_file: u64) -> Result<OrderEnd> {
         let unsupported = |reason: String| {
             let message = format!(r#"the mount cannot see when this process ends ({reason}): use "until": "close""#);
@@ -79,8 +77,7 @@ impl NamedOrders {
         self.names.lock().len()
     }
 
-    /// # Errors
-    /// `PermissionDenied` if another user has the name.
+    /// Fails with `PermissionDenied` if another user has the name.
     pub fn check_owner(&self, name: &OrderName, user: &UserCredentials) -> Result<()> {
         if self.names.lock().get(name).is_none_or(|owner| user.may_withdraw(owner.uid)) {
             return Ok(());

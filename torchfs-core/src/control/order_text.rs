@@ -46,9 +46,7 @@ pub(super) struct OrderRequest {
 
 /// Parses an order. `epoch` is its epoch if the text does not name one. Paths may begin with `mountpoint`. Returns
 /// `None` if all lines are empty, which withdraws all orders, or if the text has a name and no other lines.
-///
-/// # Errors
-/// `InvalidInput` with the number of the invalid line.
+/// The error has the number of the invalid line.
 pub fn parse_order(text: &[u8], mountpoint: Option<&Path>, epoch: u64) -> Result<Option<EpochOrder>> {
     Ok(parse_request(text, mountpoint, |_| epoch)?.order)
 }

@@ -130,10 +130,7 @@ impl ScheduleFile {
         OrderInput { user, process, number: self.opens.fetch_add(1, Ordering::Relaxed), epoch: Arc::default(), state }
     }
 
-    /// Appends to an order: see [`ControlInput::write`].
-    ///
-    /// # Errors
-    /// As [`ControlInput::write`]. `InvalidInput` also while the order is being announced.
+    /// Appends to an order: see [`ControlInput::write`]. Fails with `InvalidInput` while the order is being announced.
     pub fn write(&self, order: &OrderInput, offset: Option<u64>, data: &[u8]) -> Result<()> {
         let written = order.write(offset, data);
         if let Err(error) = &written {
@@ -142,10 +139,7 @@ impl ScheduleFile {
         written
     }
 
-    /// Announces the order if it has changed since the last time.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the text is invalid. The errors of [`Client::announce`].
+    /// Announces the order if it has changed since the last time. Fails with `InvalidInput` if the text is invalid.
     pub async fn announce(&self, client: &Client, order: &OrderInput) -> Result<()> {
         let report = lock(&order.state).input.bytes().ok().and_then(LoopReport::parse);
         if let Some(report) = report {
@@ -176,9 +170,6 @@ impl ScheduleFile {
 
     /// Announces a complete text. One input takes any number of them. Orders with `until` end when the input is
     /// [withdrawn](ScheduleFile::withdraw_with).
-    ///
-    /// # Errors
-    /// As [`ScheduleFile::announce`].
     pub async fn announce_whole(&self, client: &Client, open: &OrderInput, text: Bytes) -> Result<()> {
         if let Some(report) = LoopReport::parse(&text) {
             self.note_loop_time(client, open, &report);
@@ -196,10 +187,7 @@ impl ScheduleFile {
     }
 
     /// Announces an order of records. Texts with its name begin its epochs and withdraw it. The permissions of the input's
-    /// user are not checked.
-    ///
-    /// # Errors
-    /// As [`Client::announce_records`]. `PermissionDenied` if another user has the name.
+    /// user are not checked. Fails with `PermissionDenied` if another user has the name.
     pub async fn announce_records(
         &self,
         client: &Client,
@@ -344,7 +332,6 @@ impl ScheduleFile {
 
     /// Returns the state of the announced orders as JSON. Names in an order and errors in a text are shown only to the
     /// user that wrote it, and to root.
-    #[must_use]
     pub fn text(&self, client: &Client, user: &UserCredentials) -> String {
         let orders = lock(&self.orders);
         let unnamed = client.announced().into_iter().map(|followed| (None, followed));

@@ -78,7 +78,6 @@ pub enum ControlAnswer {
 
 impl ControlAnswer {
     /// Whether this is the last answer.
-    #[must_use]
     pub fn is_last(&self) -> bool {
         !matches!(self, ControlAnswer::Listing | ControlAnswer::Fetching(_))
     }
@@ -137,10 +136,7 @@ impl ControlFile {
 }
 
 impl ControlSession {
-    /// Appends to the request: see [`ControlInput::write`].
-    ///
-    /// # Errors
-    /// As [`ControlInput::write`]. `InvalidInput` also after the first read.
+    /// Appends to the request: see [`ControlInput::write`]. Fails with `InvalidInput` after the first read.
     pub async fn write(&self, offset: Option<u64>, data: &[u8]) -> Result<()> {
         let SessionState::Request(input) = &mut *self.state.lock().await else {
             return Err(Error::new(

@@ -50,7 +50,6 @@ pub struct MountStats {
 
 impl MountStats {
     /// Returns the statistics as text.
-    #[must_use]
     pub fn text(&self) -> String {
         json(self)
     }
@@ -97,7 +96,6 @@ pub struct RestartStats {
 
 impl MountReport {
     /// The statistics of a client. The counters that only a mount or an agent has are zero.
-    #[must_use]
     pub fn of(client: &Client) -> MountReport {
         let (eviction, prefetch) = client.policies().unwrap_or_default();
         let epochs = client.epoch_rows().unwrap_or_default();
@@ -132,7 +130,6 @@ impl MountReport {
     }
 
     /// Returns the report as text.
-    #[must_use]
     pub fn text(&self) -> String {
         json(self)
     }

@@ -112,7 +112,6 @@ impl Batches {
 
     /// The number of batches that are left. `None` for an endless order, for an iterator of unknown length, and for several
     /// epochs of a custom order.
-    #[must_use]
     pub fn remaining(&self) -> Option<usize> {
         self.remaining
     }
@@ -240,25 +239,21 @@ impl fmt::Debug for Batches {
 
 impl Batch {
     /// The position behind this batch, for [`Sampler::resume`](super::Sampler::resume).
-    #[must_use]
     pub fn state(&self) -> SamplerState {
         self.state.clone()
     }
 
     /// With [`BatchOptions::keep_failures`]: the samples that it lacks.
-    #[must_use]
     pub fn failures(&self) -> &[SampleFailure] {
         &self.failures
     }
 
     /// Its epoch.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.state.epoch()
     }
 
     /// Whether it is the last batch of its epoch on this rank.
-    #[must_use]
     pub fn ends_epoch(&self) -> bool {
         self.ends_epoch
     }

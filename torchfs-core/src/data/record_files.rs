@@ -59,7 +59,6 @@ impl RecordView {
 
 impl RecordFiles {
     /// Equal digests mean the same samples, from the same indexes.
-    #[must_use]
     pub fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
         hasher.update(format!("{:?} {:?}", self.selection, self.views).as_bytes());
@@ -70,13 +69,11 @@ impl RecordFiles {
     }
 
     /// Whether an index has any of them.
-    #[must_use]
     pub fn is_indexed(&self) -> bool {
         self.files.iter().any(|file| file.indexed.is_some())
     }
 
     /// Known if the index of one snapshot has them all.
-    #[must_use]
     pub fn snapshot_id(&self) -> Option<&str> {
         let mut ids = self.files.iter().map(|file| Some(self.views[file.indexed?.view].snapshot_id.as_str()));
         let first = ids.next()?;

@@ -84,12 +84,10 @@ impl RecordRows {
     }
 
     /// Its files, each in the version that has these records.
-    #[must_use]
     pub fn versions(&self) -> &[(RemotePath, DataFile)] {
         &self.files.versions
     }
 
-    #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let files = &self.files.versions;
         let paths: usize = files.iter().map(|(path, _)| path.bytes().len()).sum();

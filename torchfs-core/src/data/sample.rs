@@ -36,31 +36,26 @@ pub struct SampleInfo {
 
 impl SampleInfo {
     /// As [`Sample::index`].
-    #[must_use]
     pub fn index(&self) -> usize {
         self.index
     }
 
     /// As [`Sample::source`].
-    #[must_use]
     pub fn source(&self) -> usize {
         self.source
     }
 
     /// As [`Sample::name`].
-    #[must_use]
     pub fn name(&self) -> &Path {
         Path::new(OsStr::from_bytes(&self.name))
     }
 
     /// As [`Sample::class`].
-    #[must_use]
     pub fn class(&self) -> Option<usize> {
         self.class
     }
 
     /// The bytes of all its parts when the dataset was made. For webdataset, the tar headers of its fields count too.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -68,13 +63,11 @@ impl SampleInfo {
 
 impl Sample {
     /// Its index in the dataset.
-    #[must_use]
     pub fn index(&self) -> usize {
         self.info.index
     }
 
     /// Its content. Of several [parts](Sample::parts), the first.
-    #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.parts[0]
     }
@@ -106,44 +99,37 @@ impl Sample {
     }
 
     /// For tokens and rows of `.npy` files: the type of an element as in NumPy's `dtype.str`, such as `<f4`.
-    #[must_use]
     pub fn dtype(&self) -> Option<&str> {
         self.array.as_ref().map(|array| array.element.text.as_str())
     }
 
     /// For tokens and rows of `.npy` files: its shape. The bytes are in row-major order.
-    #[must_use]
     pub fn shape(&self) -> Option<&[usize]> {
         self.array.as_ref().map(|array| &array.shape[..])
     }
 
     /// Which of [concatenated](super::SampleSet::concat) datasets it is from, counted from 0.
-    #[must_use]
     pub fn source(&self) -> usize {
         self.info.source
     }
 
     /// The content of each of its files, ranges or fields.
-    #[must_use]
     pub fn parts(&self) -> &[Bytes] {
         &self.parts
     }
 
     /// Its path below the dataset's directory, its name in an archive, or its key in webdataset. With paths, ranges or arrays, it is
     /// the whole path of its first part. A line has `PATH:NUMBER`.
-    #[must_use]
     pub fn name(&self) -> &Path {
         self.info.name()
     }
 
     /// With [`Source::classes`](super::Source::classes): its index in [`SampleSet::classes`](super::SampleSet::classes).
-    #[must_use]
     pub fn class(&self) -> Option<usize> {
         self.info.class
     }
 
     /// With [`Source::webdataset`](super::Source::webdataset): the content of a field, such as `jpg` or `seg.png`.
-    #[must_use]
     pub fn field(&self, name: &str) -> Option<&Bytes> {
         let name = name.strip_prefix('.').unwrap_or(name);
         self.fields().find(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, content)| content)

@@ -69,19 +69,16 @@ impl SampleSet {
     }
 
     /// The number of samples.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.summary.samples
     }
 
     /// Whether it has no samples.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// With [`Source::classes`](super::Source::classes): the names of the subdirectories, sorted. One without samples counts too.
-    #[must_use]
     pub fn classes(&self) -> &[String] {
         &self.table.classes
     }
@@ -103,13 +100,11 @@ impl SampleSet {
 
     /// What is below its directory and cannot be a sample: special files, and links that dangle or loop. A link
     /// without a target is an error instead if it has the name of a sample.
-    #[must_use]
     pub fn skipped(&self) -> &[RemotePath] {
         &self.table.skipped
     }
 
     /// The [id](crate::meta::SnapshotInfo::id) of the snapshot that it reads. Several are separated by commas.
-    #[must_use]
     pub fn snapshot_id(&self) -> Option<String> {
         self.summary.identity.snapshot.clone()
     }
@@ -145,7 +140,6 @@ impl SampleSet {
 /// For the agent. Its peers make samples of the rows.
 #[doc(hidden)]
 impl SampleSet {
-    #[must_use]
     pub fn of_listing(client: &Client, listing: DatasetListing) -> SampleSet {
         let rows = ListedRows::new(listing, ListedScope::Current);
         SampleSet::new(client, SampleTable::new(rows.len(), SampleRows::Listed(rows)))
@@ -157,7 +151,6 @@ impl SampleSet {
         Ok(SampleSet::new(client, SampleTable::new(count, SampleRows::Indexed(rows))))
     }
 
-    #[must_use]
     pub fn record_rows(&self) -> Option<&RecordRows> {
         if let SampleRows::Records(records) = &self.table.rows { Some(records) } else { None }
     }

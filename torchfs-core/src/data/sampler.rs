@@ -269,7 +269,6 @@ impl Sampler {
     }
 
     /// The epoch in which it begins.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.start.epoch
     }

@@ -70,14 +70,12 @@ impl SamplerState {
     }
 
     /// The epoch, counted from 0.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// The samples of that epoch that all ranks have got together. With
     /// [`Sampler::custom_batches`](super::Sampler::custom_batches), it counts batches.
-    #[must_use]
     pub fn consumed(&self) -> usize {
         self.consumed
     }

@@ -122,7 +122,6 @@ pub(super) fn has_plain_index(directory: &FrozenDirectory) -> bool {
 
 /// Whether a dataset of so many files and bytes is read by its index, without a listing.
 #[doc(hidden)]
-#[must_use]
 pub fn stays_in_index(count: u32, bytes: u64) -> bool {
     count >= INDEXED_FILES_MIN && (bytes <= u64::from(count) * INDEXED_MEAN_BYTES_MAX || count > LISTED_FILES_MAX)
 }

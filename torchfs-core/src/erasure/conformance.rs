@@ -28,7 +28,6 @@ pub fn suite(code: &dyn ErasureCode) {
 }
 
 /// Returns bytes without short periods, which depend only on the seed.
-#[must_use]
 pub fn bytes(len: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let next = || {
@@ -44,7 +43,6 @@ pub fn bytes(len: usize, seed: u64) -> Vec<u8> {
 ///
 /// # Panics
 /// If encoding fails.
-#[must_use]
 pub fn encoded(code: &dyn ErasureCode, data: &[&[u8]], len: usize) -> Vec<Vec<u8>> {
     // Not zeros, so that old content of the buffers would show.
     let mut parity = vec![vec![0xa5; len]; usize::from(code.profile().parity)];
@@ -77,7 +75,6 @@ fn padded(shard: &[u8], len: usize) -> Vec<u8> {
 }
 
 /// Returns all subsets of `0..count` with at most `most` elements.
-#[must_use]
 pub fn subsets(count: usize, most: usize) -> Vec<Vec<usize>> {
     let mut all = vec![Vec::new()];
     let mut from = 0;

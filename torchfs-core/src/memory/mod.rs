@@ -169,7 +169,6 @@ impl MemoryBudget {
 
     /// A quarter of the smallest limit of this process's cgroups and its machine, and at least the minimum. Without
     /// `/proc`, there is no budget.
-    #[must_use]
     pub fn of_process() -> Self {
         MemoryBudget::within(ProcessLimit::read(Path::new("/")))
     }
@@ -196,7 +195,6 @@ impl MemoryBudget {
     }
 
     /// The budget and its source; `None` for the default, which sets no limit.
-    #[must_use]
     pub fn stats(self) -> Option<MemoryStats> {
         let source = self.limit.map_or("setting", |limit| limit.source).to_owned();
         Some(MemoryStats { budget_bytes: self.bytes?, source, limit_bytes: self.limit.map(|limit| limit.bytes) })
@@ -225,7 +223,6 @@ impl MemoryBudget {
 
     /// The cap of a use. All caps lie at the same point between their smallest and largest size.
     #[doc(hidden)]
-    #[must_use]
     pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
         let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
         let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
@@ -242,7 +239,6 @@ impl MemoryBudget {
 
     /// Whether the caps are below their largest size.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_tight(self) -> bool {
         self.bytes.is_some_and(|bytes| bytes < self.sums().1)
     }

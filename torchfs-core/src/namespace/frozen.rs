@@ -3,10 +3,7 @@
 use crate::error::{Error, ErrorKind, Result};
 use crate::meta::Attr;
 
-/// Checks that an inode belongs to no snapshot.
-///
-/// # Errors
-/// `ReadOnly` if it does.
+/// Checks that an inode belongs to no snapshot. Fails with `ReadOnly` if it does.
 pub fn refuse_frozen(attr: &Attr) -> Result<()> {
     if attr.is_frozen() { Err(Error::new(ErrorKind::ReadOnly, "a snapshot cannot be changed")) } else { Ok(()) }
 }

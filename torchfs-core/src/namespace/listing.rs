@@ -22,7 +22,6 @@ pub struct DirectoryPages {
 
 impl Namespace {
     /// Prepares the listing of a directory. Sends no request yet.
-    #[must_use]
     pub fn list(&self, ino: InodeId) -> DirectoryPages {
         let (namespace, page_entries) = (self.clone(), LIST_ENTRIES_MAX as u32);
         DirectoryPages {
@@ -62,7 +61,6 @@ impl DirectoryPages {
     }
 
     /// Whether [`DirectoryPages::next_page`] has another page. An empty directory has one.
-    #[must_use]
     pub fn has_more(&self) -> bool {
         self.has_more
     }

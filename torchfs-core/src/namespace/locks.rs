@@ -164,17 +164,11 @@ impl LockTable {
     }
 
     /// The lock that conflicts with `lock`, if there is one.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn conflicting(self: &Arc<Self>, ino: InodeId, lock: FileLock) -> Result<Option<FileLock>> {
         self.note_loss(ino, self.meta.conflicting_lock(ino, lock).await)
     }
 
     /// Releases the owner's locks in `range`. Continues in the background if metadata does not answer in time.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn release(self: &Arc<Self>, ino: InodeId, range: FileLock) -> Result<()> {
         if self.held(ino, &range).is_empty() {
             return Ok(());
@@ -381,9 +375,7 @@ impl LockTable {
     }
 
     /// Sends a request that releases locks, until metadata has answered it.
-    ///
-    /// # Errors
-    /// Errors of metadata, or a missing answer after the session has ended. In that case the locks expire.
+    /// Fails if a response is missing after the session has ended. The locks then expire.
     async fn settle(&self, ino: InodeId, action: LockAction, lock: FileLock) -> Result<()> {
         let mut pauses = Backoff::new(RELEASE_PAUSE_MAX / 4, RELEASE_PAUSE_MAX);
         loop {

@@ -99,13 +99,11 @@ impl Namespace {
     }
 
     /// The id of this client.
-    #[must_use]
     pub fn client_id(&self) -> ClientId {
         self.client()
     }
 
     /// The table of this client's locks, for mounts. Programs use [`File::lock`](crate::File::lock).
-    #[must_use]
     pub fn locks(&self) -> &Arc<LockTable> {
         &self.watcher.locks
     }
@@ -125,7 +123,6 @@ impl Namespace {
 
     /// Returns the changes of all clients from now on. The client [caches metadata](Namespace::cache_metadata) while
     /// the subscription lasts.
-    #[must_use]
     pub fn subscribe(&self) -> ChangeSubscription {
         self.watcher.subscribe()
     }

@@ -40,9 +40,6 @@ impl Namespace {
     /// at a path. That needs no request with a lease, and one without, which all waiting callers share.
     ///
     /// `None` if the path leads nowhere, or if observers may lack changes: the client caches no metadata, or has queued some.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub(crate) fn resolve_observed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Option<InodeId>>> {
         self.home().boxed(async move {
             let found = async {
@@ -62,9 +59,8 @@ impl Namespace {
     }
 
     /// The inode at a path, as `reader` finds it.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if a directory on the way may not be searched, whether or not the next name exists.
+    /// Fails with `PermissionDenied` if a directory on the way may not be searched, whether or not the next name
+    /// exists.
     pub(crate) fn find<'a>(&'a self, reader: &'a UserCredentials, path: &'a [u8]) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
             let Resolved { name, attr, .. } =

@@ -24,7 +24,6 @@ pub(crate) fn staging_name(target: &[u8]) -> Result<Name> {
 
 /// The publication with the effect of an operation that creates or replaces a regular file.
 #[doc(hidden)]
-#[must_use]
 pub fn as_publication(op: &MetaOp) -> Option<Box<FilePublication>> {
     let (parent, name, inode, if_exists, content, attribute) = match (op, op.deferred()) {
         (MetaOp::Create { parent, name, inode, if_exists, content }, _) if inode.kind == NewKind::File => {

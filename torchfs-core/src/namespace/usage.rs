@@ -74,9 +74,6 @@ pub struct UsageCounter {
 
 impl UsageCounter {
     /// Returns the entries by name, each directory behind everything below it. So `path` itself is the last one.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn count<F>(
         &mut self,
         namespace: &Namespace,

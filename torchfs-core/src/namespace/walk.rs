@@ -48,7 +48,6 @@ impl From<&Attr> for TreeRoot {
 
 impl TreeRoot {
     /// With every entry, as for a removal or a check.
-    #[must_use]
     pub fn whole(ino: InodeId) -> Self {
         TreeRoot { ino, has_frozen: true, has_staged: true }
     }
@@ -63,7 +62,6 @@ impl TreeRoot {
         TreeRoot { has_staged: true, ..self }
     }
 
-    #[must_use]
     pub fn includes(self, entry: &DirEntry) -> bool {
         // Nothing in a snapshot is unfinished, whatever its name.
         if entry.attr.is_frozen() {
@@ -193,9 +191,6 @@ impl TreePages {
     }
 
     /// Returns the next page, or `None` after the last.
-    ///
-    /// # Errors
-    /// Errors of metadata, with the path of the directory.
     pub async fn next_page(&mut self) -> Result<Option<TreePage>> {
         self.next_page_entering(&|_, _| true).await.transpose().map_err(|(path, error)| error.context(path))
     }

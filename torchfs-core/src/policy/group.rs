@@ -29,7 +29,6 @@ pub struct OwnerCandidate {
 /// Returns the indices of the best `count` owners of a shard, the best first. A node without capacity owns nothing.
 ///
 /// This is weighted rendezvous hashing: a node that joins or leaves changes the owners of its own share only.
-#[must_use]
 pub fn ranked_owners(shard_key: u64, nodes: &[OwnerCandidate], count: usize) -> Vec<usize> {
     let mut best: Vec<(Rank, usize)> = Vec::new();
     for (index, node) in nodes.iter().enumerate().filter(|(_, node)| node.size_bytes > 0) {
@@ -45,7 +44,6 @@ pub fn ranked_owners(shard_key: u64, nodes: &[OwnerCandidate], count: usize) -> 
 /// Returns the indices of the nodes that were the owner of a shard before `owner` joined, the latest first.
 ///
 /// Nodes that rank above `owner` do not count: readers ask `owner` only if those have failed.
-#[must_use]
 pub fn earlier_owners(shard_key: u64, nodes: &[OwnerCandidate], owner: usize) -> Vec<usize> {
     let Some(owner) = nodes.get(owner) else { return Vec::new() };
     let (own_rank, arrival) = (rank_of(shard_key, owner), |node: &OwnerCandidate| (node.joined, node.id));
@@ -145,7 +143,6 @@ fn is_protected(class: ShardClass) -> bool {
 
 impl<K: Copy + Ord + Hash> OwnedShards<K> {
     /// No shards yet.
-    #[must_use]
     pub fn new(size_bytes: u64) -> Self {
         let (shards, classes) = (HashMap::new(), BTreeMap::new());
         OwnedShards { size_bytes, held_bytes: 0, protected_bytes: 0, shards, classes, ticks: 0 }
@@ -198,7 +195,6 @@ impl<K: Copy + Ord + Hash> OwnedShards<K> {
     }
 
     /// The size of all shards.
-    #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes
     }

@@ -28,7 +28,6 @@ impl OrderName {
     }
 
     /// Its text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -129,9 +129,7 @@ impl OrderSet {
     }
 
     /// Adds an epoch to an order. The next use of any file may change.
-    ///
-    /// # Errors
-    /// `TooLarge` for too many names, or too many entries in all orders. Nothing changes then.
+    /// Fails with `TooLarge` for too many names, or too many entries in all orders. Nothing changes then.
     pub fn announce(&mut self, name: Option<&OrderName>, schedule: PreparedSchedule) -> Result<()> {
         schedule.check_beside(self.timelines().map(|(other, timeline)| (timeline, other == name)))?;
         if let Some(at) = self.find(name) {

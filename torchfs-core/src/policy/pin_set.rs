@@ -28,7 +28,6 @@ impl Default for PinSet {
 
 impl PinSet {
     /// The first of these files, as many as fit.
-    #[must_use]
     pub fn new(files: &Dataset, limit_bytes: u64) -> PinSet {
         let (mut inos, mut bytes) = (Vec::new(), 0);
         for file in files.files() {

@@ -31,7 +31,6 @@ pub enum AffectedFiles {
 impl AffectedFiles {
     /// The keys of these files, given all keys in the cache. Some may not be in the cache. Eviction policies ignore
     /// those.
-    #[must_use]
     pub fn keys(self, held: impl IntoIterator<Item = FileKey>) -> Vec<FileKey> {
         match self {
             AffectedFiles::Keys(keys) => keys,
@@ -42,21 +41,16 @@ impl AffectedFiles {
 
 impl PrefetchPlanner {
     /// A planner without orders.
-    #[must_use]
     pub fn new(prefetch: Prefetch) -> PrefetchPlanner {
         PrefetchPlanner::with_timeline(prefetch.policy(), Timeline::default())
     }
 
     /// A planner for the orders of a timeline.
-    #[must_use]
     pub fn with_timeline(policy: Box<dyn PrefetchPolicy>, timeline: Timeline) -> PrefetchPlanner {
         PrefetchPlanner { timeline, policy }
     }
 
     /// Adds the order of an epoch. The next use of any file may change.
-    ///
-    /// # Errors
-    /// As [`Timeline::announce`].
     pub fn announce(&mut self, schedule: impl Into<PreparedSchedule>) -> Result<()> {
         self.timeline.announce(schedule)
     }
@@ -93,7 +87,6 @@ impl PrefetchPlanner {
     /// [`PrefetchPlanner::started`]. If there is no space, it asks again after the next open.
     ///
     /// The policy sees an announced file as cached if the caller `declines` its length.
-    #[must_use]
     pub fn next(&mut self, view: &CacheView<'_>, declines: &dyn Fn(u64) -> bool) -> Option<FetchCandidate> {
         let is_announced = self.timeline.epoch().is_some_and(|epoch| epoch < PREDICTED_EPOCHS);
         let is_declined = |key| is_announced && self.timeline.as_announced(key).is_some_and(|it| declines(it.bytes));
@@ -125,7 +118,6 @@ impl PrefetchPlanner {
     }
 
     /// The announced orders, and how far they are read.
-    #[must_use]
     pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
@@ -153,7 +145,6 @@ impl PrefetchPlanner {
     /// If the eviction policy does not order candidates by their next use, only the first [`CANDIDATES_MAX`] are
     /// examined. In large caches, [`EvictionKind::Schedule`](crate::policy::eviction::EvictionKind::Schedule) follows
     /// announced orders best.
-    #[must_use]
     pub fn victims(
         &self,
         eviction: &dyn EvictionPolicy,

@@ -136,7 +136,6 @@ impl Usage {
 
 impl<C> ResidencyEngine<C> {
     /// An empty cache that may hold `limit_bytes`.
-    #[must_use]
     pub fn new(limit_bytes: u64, eviction: Box<dyn EvictionPolicy>, prefetch: Prefetch, pins: PinSet) -> Self {
         let (orders, files, usage) = (OrderSet::new(prefetch, limit_bytes), BTreeMap::new(), Usage::default());
         ResidencyEngine {
@@ -158,7 +157,6 @@ impl<C> ResidencyEngine<C> {
     }
 
     /// A file in the cache.
-    #[must_use]
     pub fn get(&self, key: FileKey) -> Option<&Resident<C>> {
         self.files.get(&key)
     }
@@ -174,13 +172,11 @@ impl<C> ResidencyEngine<C> {
     }
 
     /// How much is in use.
-    #[must_use]
     pub fn usage(&self) -> Usage {
         self.usage
     }
 
     /// The orders that were announced without a name.
-    #[must_use]
     pub fn timeline(&self) -> &Timeline {
         self.orders.get(OrderIndex::UNNAMED).1
     }
@@ -195,7 +191,6 @@ impl<C> ResidencyEngine<C> {
     }
 
     /// Whether a later version of the file is in the cache.
-    #[must_use]
     pub fn is_replaced(&self, key: FileKey) -> bool {
         let later =
             FileKey { version: Version(key.version.0 + 1), ..key }..=FileKey { version: Version(u64::MAX), ..key };
@@ -544,13 +539,11 @@ impl<C> ResidencyEngine<C> {
     }
 
     /// Whether a file is pinned, in the cache or not.
-    #[must_use]
     pub fn is_pinned(&self, ino: InodeId) -> bool {
         self.pins.contains(ino)
     }
 
     /// Bytes that are set aside for pinned files, in the cache or not.
-    #[must_use]
     pub fn pins_bytes(&self) -> u64 {
         match self.pins {
             PinSet::Unknown => self.usage.pinned_bytes,

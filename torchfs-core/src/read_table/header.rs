@@ -37,21 +37,16 @@ pub struct ReadTableHeader {
 
 impl ReadTableHeader {
     /// The length of the table.
-    #[must_use]
     pub fn table_bytes(&self) -> u64 {
         self.index_offset + 8 * (self.file_blocks() + self.samples.div_ceil(BLOCK_ENTRIES) + 1)
     }
 
     /// Distinguishes this table from one with other content.
-    #[must_use]
     pub fn identity(&self) -> u32 {
         crc32c::crc32c(&self.fields())
     }
 
     /// Checks that this is the table that a reader has opened earlier.
-    ///
-    /// # Errors
-    /// [`ReadTableDefect::Replaced`].
     pub fn check_identity(&self, expected: u32) -> Result<()> {
         if self.identity() == expected { Ok(()) } else { Err(ReadTableDefect::Replaced.into()) }
     }
@@ -165,7 +160,6 @@ pub enum ReadTableDefect {
 
 impl ReadTableDefect {
     /// The defect that has caused an error. `None` for other errors, such as those of a disk.
-    #[must_use]
     pub fn of(error: &Error) -> Option<Self> {
         std::error::Error::source(error)?.downcast_ref().copied()
     }

@@ -12,9 +12,7 @@ use std::ops::Range;
 /// Writes the table whose sample `i` is sample `i / n` of part `i % n`. It gets the notes of the first part.
 ///
 /// `input` holds the `n` parts one after another, so one descriptor is enough. `part_bytes` are their lengths.
-///
-/// # Errors
-/// The defect of a part. `InvalidInput` if the numbers of their samples do not fit. Errors of the input and output.
+/// Fails if a part has a defect, and with `InvalidInput` if the numbers of their samples do not fit.
 pub fn join_parts(mut input: impl Read + Seek, part_bytes: &[u64], output: impl Write + Seek) -> Result<()> {
     let mut parts = Vec::new();
     let mut offset = 0;

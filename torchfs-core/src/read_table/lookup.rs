@@ -38,9 +38,7 @@ pub struct RecordedSamples {
 
 impl ReadTable {
     /// Opens a table of `file_bytes` bytes. `read_at` takes an offset and a length.
-    ///
-    /// # Errors
-    /// A [`ReadTableDefect`](super::ReadTableDefect), or the error of a read.
+    /// Fails with a [`ReadTableDefect`](super::ReadTableDefect) if the table cannot be used.
     pub async fn open<F>(file_bytes: u64, read_at: impl Fn(u64, usize) -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<Bytes>> + Send + 'static,
@@ -51,9 +49,6 @@ impl ReadTable {
     }
 
     /// Opens a table on a local disk or a mount, without readahead.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
     pub async fn open_local(path: PathBuf) -> Result<Self> {
         let opening = || "open the read table";
         let (file_bytes, file) = blocking(move || {
@@ -77,15 +72,11 @@ impl ReadTable {
     }
 
     /// The counts and texts.
-    #[must_use]
     pub fn header(&self) -> &ReadTableHeader {
         &self.header
     }
 
     /// The file with the first name, if there is any.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
     pub async fn first_file(&self) -> Result<Option<RecordedFile>> {
         if self.header.files == 0 {
             return Ok(None);
@@ -94,9 +85,7 @@ impl ReadTable {
     }
 
     /// Looks up samples, which may be in any order and may repeat.
-    ///
-    /// # Errors
-    /// As [`Self::open`]. `InvalidInput` for a sample beyond the table.
+    /// Fails with `InvalidInput` for a sample beyond the table.
     pub async fn lookup(&self, indices: &[u64]) -> Result<RecordedSamples> {
         let wanted = sorted_set(indices.to_vec());
         if let Some(index) = wanted.last().filter(|&&index| index >= self.header.samples) {

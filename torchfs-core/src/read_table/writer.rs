@@ -6,9 +6,7 @@ use crate::error::{Error, ErrorKind, IoContext, Result};
 use std::io::{BufWriter, Seek, Write};
 
 /// Writes a table, or a part of one, to an empty output. The files may be in any order.
-///
-/// # Errors
-/// `InvalidInput` if a range names no file, or a limit of the format is exceeded. Errors of the output.
+/// Fails with `InvalidInput` if a range names no file, or a limit of the format is exceeded.
 pub fn write_table(
     output: impl Write + Seek,
     notes: String,

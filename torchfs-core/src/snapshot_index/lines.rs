@@ -100,9 +100,7 @@ pub(crate) struct LineSplitter {
 
 impl LineSplitter {
     /// Returns the lines that end in these bytes. A line feed ends the last line of a file.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the file is no text, or a line has 4 GiB.
+    /// Fails with `InvalidInput` if the file is no text, or a line has 4 GiB.
     pub fn split(&mut self, mut bytes: &[u8]) -> Result<Vec<TextLine>> {
         if self.position == 0 {
             check_start(bytes)?;

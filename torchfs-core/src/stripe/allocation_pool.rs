@@ -75,9 +75,6 @@ impl CachedAllocations {
 
 impl AllocationPool {
     /// Returns an allocation for one stripe.
-    ///
-    /// # Errors
-    /// As [`ReleaseQueue::allocate`].
     pub async fn place(&self, releases: &Arc<ReleaseQueue>, shape: StripeShape) -> Result<UnusedStripe> {
         let size = shape.shard_bytes.next_power_of_two().max(SHARD_BYTES_STEP);
         let pool = if size <= SHARD_BYTES_AHEAD_MAX { self.pool(shape.profile, size) } else { None };

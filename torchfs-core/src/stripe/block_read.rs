@@ -53,10 +53,7 @@ impl BlockRead {
         ShardRead { shard, range: self.range.clone() }
     }
 
-    /// The request of a client with a scope.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if the hash of the shard is not known.
+    /// The request of a client with a scope. Fails with `PermissionDenied` if the hash of the shard is not known.
     pub(super) fn keyed_request(&self) -> Result<KeyedRead> {
         let Some(hash) = &self.hash else {
             let message = "a token with a scope needs its hash, which the next scrub of its node records";
@@ -81,10 +78,8 @@ impl BlockRead {
     }
 
     /// Reads the range from a node.
-    ///
-    /// # Errors
-    /// `Corrupt` if the answer does not match its checksums or the hash, `NotFound` if the shard is missing, or another error
-    /// of the node.
+    /// Fails with `Corrupt` if the answer does not match its checksums or the hash, and `NotFound` if the shard is
+    /// missing.
     pub(super) async fn run(self, stores: &Arc<dyn ShardStores>, node: NodeId) -> Result<Bytes> {
         let store = stores.store(node).await?;
         let answer = if stores.is_scoped() {

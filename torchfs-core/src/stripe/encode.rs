@@ -47,9 +47,7 @@ impl EncodedShard {
 }
 
 /// Splits content into shards, and computes parity, checksums and hashes.
-///
-/// # Errors
-/// `Corrupt` if the parity does not fit the data.
+/// Fails with `Corrupt` if the parity does not fit the data.
 pub(super) fn encode_stripe(codes: &ChosenCodes, shape: StripeShape, pieces: &[Bytes]) -> Result<Vec<EncodedShard>> {
     hash_and_check(codes, shape, &encode_shards(codes, shape, pieces)?)
 }

@@ -33,11 +33,10 @@ const BLOCKS_AT_ONCE: usize = 8;
 impl StripeIo {
     /// Reads a byte range of a stripe. Parity replaces missing, damaged or slow data shards. Shards that have moved are
     /// found.
-    ///
-    /// # Errors
-    /// `Unavailable` if fewer than k shards can be read now, `DataLoss` if fewer than k can exist, `Stale` if the
-    /// stripe was deleted, `InvalidInput` for a range outside the stripe. `PermissionDenied` if the token has a scope,
-    /// and the record lacks the right hashes. `Corrupt` if a missing shard would have to be restored from wrong parity.
+    /// Fails with `Unavailable` if fewer than k shards can be read now, `DataLoss` if fewer than k can exist, `Stale`
+    /// if the stripe was deleted, and `InvalidInput` for a range outside the stripe. The error is `PermissionDenied` if
+    /// the token has a scope, and the record lacks the right hashes. It is `Corrupt` if a missing shard would have to
+    /// be restored from wrong parity.
     pub async fn read(&self, stripe: &Arc<Stripe>, range: Range<u32>) -> Result<Bytes> {
         join(self.read_pieces(stripe, range).await?).await
     }

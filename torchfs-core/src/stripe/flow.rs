@@ -250,10 +250,7 @@ impl FlowControl {
         self.last_answer(node).max(self.stores.last_progress(node))
     }
 
-    /// Runs a request to a node that began to wait at `since`.
-    ///
-    /// # Errors
-    /// The error of the request. `Timeout` if the node makes no progress.
+    /// Runs a request to a node that began to wait at `since`. Fails with `Timeout` if the node makes no progress.
     pub(super) async fn while_progressing<T>(
         &self,
         node: NodeId,
@@ -392,9 +389,6 @@ impl RequestSlot {
     }
 
     /// Runs the request that was sent, and measures the node by it.
-    ///
-    /// # Errors
-    /// As [`FlowControl::while_progressing`].
     pub(super) async fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let answer = self.flow.while_progressing(self.node, self.created, request).await;
         let (mut state, now) = (self.flow.state.lock(), Instant::now());

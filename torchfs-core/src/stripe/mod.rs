@@ -153,7 +153,6 @@ pub struct StripeRead {
 
 impl StripeIo {
     /// Creates the reader and writer. `meta` allocates stripes and receives damage reports.
-    #[must_use]
     pub fn new(meta: MetaSession, stores: Arc<dyn ShardStores>) -> Self {
         StripeIo::within(MemoryBudget::default(), ChosenCodes::default(), meta, stores)
     }
@@ -261,7 +260,6 @@ impl StripeIo {
     }
 
     /// Bytes that a sequential reader should request ahead to keep all nodes busy. It grows as reads meet more nodes.
-    #[must_use]
     pub fn read_window_bytes(&self) -> u64 {
         self.shared
             .reads
@@ -288,7 +286,6 @@ impl StripeIo {
     }
 
     /// Bytes of content that a writer should have in flight to keep all nodes busy. It grows as writes meet more nodes.
-    #[must_use]
     pub fn write_window_bytes(&self, profile: Profile) -> u64 {
         let content_bytes = self.shared.sends.busy_bytes() * u64::from(profile.data) / profile.shards().max(1) as u64;
         content_bytes.max(self.shared.write_window_bytes_min).min(self.shared.write_window_bytes_max)

@@ -10,7 +10,6 @@ use crate::settings::{BLOCK_BYTES, PACK_BYTES_MAX, SHARD_BYTES_MAX};
 const STRIPE_BYTES_MAX: u64 = 64 << 20;
 
 /// Bytes of content per stripe for a program that stores many files. This is a full stripe, but at most 64 MiB.
-#[must_use]
 pub fn content_bytes_per_stripe(profile: Profile) -> u64 {
     profile.stripe_bytes_max().min(STRIPE_BYTES_MAX)
 }
@@ -59,7 +58,6 @@ pub struct PackedFile<T> {
 
 impl<T> StripePacker<T> {
     /// Creates a packer for stripes of this erasure code.
-    #[must_use]
     pub fn new(profile: Profile) -> Self {
         let even = content_bytes_per_stripe(profile) / u64::from(profile.data);
         let shard_bytes = even.clamp(PACK_BYTES_MAX, SHARD_BYTES_MAX as u64) as u32;

@@ -70,10 +70,7 @@ impl ParityAudits {
 
 impl StripeIo {
     /// Returns the parity shards that do not fit the data. `None` if damage has cost the stripe a block, so that no hash
-    /// can be computed.
-    ///
-    /// # Errors
-    /// `Corrupt` if the parity that can be read does not restore the data. Otherwise as [`StripeIo::read`].
+    /// can be computed. Fails with `Corrupt` if the parity that can be read does not restore the data.
     pub(crate) fn audit_parity(&self, stripe: &Arc<Stripe>) -> BoxFuture<'static, Result<Option<ShardSet>>> {
         // The record of another client may be invented, so its result holds for no other read.
         if self.shared.reporter.is_none() {

@@ -20,10 +20,7 @@ type WrongParity = (ShardId, Option<ShardHash>);
 impl StripeIo {
     /// Returns the parity shards of a stored stripe that do not fit its data, with the hashes that they should have. Each node
     /// reads its whole shard, and sends the fold. Only a mismatch costs a read of the data. If nothing shows which shard
-    /// is wrong, the result is the first parity shard without a hash.
-    ///
-    /// # Errors
-    /// If a shard cannot be read now.
+    /// is wrong, the result is the first parity shard without a hash. Fails if a shard cannot be read now.
     #[doc(hidden)]
     pub fn check_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<Vec<WrongParity>>> {
         Box::pin(async move {
@@ -47,9 +44,6 @@ impl StripeIo {
 
     /// Reads and verifies the data of a stripe, and returns the hash that each parity shard should have. `None` if the data
     /// has no hashes, or if all parity agrees on other data: a shard may have been wrong before it was hashed.
-    ///
-    /// # Errors
-    /// As [`StripeIo::read`].
     #[doc(hidden)]
     pub async fn right_parity(&self, stripe: &Stripe) -> Result<Option<Vec<(ShardId, ShardHash)>>> {
         let shape = stripe.shape;

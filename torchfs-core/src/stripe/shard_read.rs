@@ -14,10 +14,8 @@ use std::sync::Arc;
 
 impl StripeIo {
     /// Reads a whole shard, data or parity: from its node, or restored from k others.
-    ///
-    /// # Errors
-    /// As [`StripeIo::read`]. `InvalidInput` if the stripe has no such shard, `Corrupt` if the restored shard does not
-    /// match its hash.
+    /// Fails with `InvalidInput` if the stripe has no such shard, and `Corrupt` if the restored shard does not match
+    /// its hash.
     pub async fn read_shard(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
         self.read_shard_boxed(stripe, index).await
     }
@@ -47,10 +45,8 @@ impl StripeIo {
     }
 
     /// Checks that the node of a shard has it: reads the byte `at`, and verifies it. The node checks its whole block.
-    ///
-    /// # Errors
-    /// `NotFound` if the node does not have the shard, or none should; `Corrupt` if it has other bytes; `Unavailable` if
-    /// the node does not answer.
+    /// Fails with `NotFound` if the node does not have the shard, or none should. The error is `Corrupt` if it has
+    /// other bytes, and `Unavailable` if the node does not respond.
     pub async fn check_shard(&self, stripe: &Stripe, index: u8, at: u32) -> Result<()> {
         let at = at.min(shard_len(stripe, index)? - 1);
         self.read_stored_range(stripe, index, at..at + 1).await.map(drop)

@@ -155,9 +155,6 @@ impl<'a> StripeWrite<'a> {
     }
 
     /// Sends all shards, and returns the record of the stripe.
-    ///
-    /// # Errors
-    /// See [`StripeIo::write`](super::StripeIo::write).
     pub(super) async fn run(mut self) -> Result<Stripe> {
         let plan: Vec<Option<NodeId>> =
             (0..self.shards.len()).map(|shard| self.spread.assign(shard, FallbackLevel::Doubtful)).collect();

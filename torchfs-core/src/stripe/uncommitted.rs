@@ -47,7 +47,6 @@ impl StripeIoState {
 impl StripeIo {
     /// A clone for one writer. The cluster retains the stripes that are written through it. When it and its clones are
     /// dropped, those that are certainly not committed are freed. So keep it until the last commit is answered.
-    #[must_use]
     pub(crate) fn with_new_owner(&self) -> StripeIo {
         let owner = StripeOwner { shared: self.shared.clone(), stripes: Mutex::default() };
         StripeIo { owner: Some(Arc::new(owner)), ..self.clone() }

@@ -95,14 +95,12 @@ fn retry_deadline(error: &Error) -> Duration {
 impl StripeIo {
     /// Returns a writer that may use the reserve of the storage nodes, and gets no space unless all shards fit.
     #[doc(hidden)]
-    #[must_use]
     pub fn for_compaction(&self) -> StripeIo {
         StripeIo { move_marker: Some(FOR_COMPACTION), ..self.clone() }
     }
 
     /// Returns a writer that gets no space unless all shards fit, and ample space is left for others.
     #[doc(hidden)]
-    #[must_use]
     pub fn for_recoding(&self) -> StripeIo {
         StripeIo { move_marker: Some(FOR_RECODING), ..self.clone() }
     }
@@ -113,18 +111,14 @@ impl StripeIo {
     /// A node that fails or hangs is replaced by a spare. With fewer nodes than shards, shards are left out, down to
     /// k+1. With k nodes, some nodes hold two shards. The stripe still survives the loss of any one node, and [is
     /// under-spread](Stripe::is_under_spread).
-    ///
-    /// # Errors
-    /// `NoSpace` if nodes refuse for lack of space. `Unavailable` if fewer than k nodes answer for some seconds, or
-    /// only k where m is 1, or if nodes are busy for two minutes. `Corrupt` if the computed parity does not fit the data.
+    /// Fails with `NoSpace` if nodes refuse for lack of space, and `Corrupt` if the computed parity does not fit the
+    /// data. The error is `Unavailable` if fewer than k nodes respond for some seconds, or only k where m is 1, or if
+    /// nodes are busy for two minutes.
     pub async fn write(&self, shape: StripeShape, data: Bytes) -> Result<Stripe> {
         self.write_pieces(shape, vec![data]).await
     }
 
     /// [`StripeIo::write`] for content in several buffers. A shard that lies within one buffer is not copied.
-    ///
-    /// # Errors
-    /// See [`StripeIo::write`].
     pub async fn write_pieces(&self, shape: StripeShape, pieces: Vec<Bytes>) -> Result<Stripe> {
         self.write_pieces_boxed(shape, pieces).await
     }
@@ -207,9 +201,7 @@ impl StripeIo {
     }
 
     /// Writes content of any length as stripes of the erasure code, several at a time. Each stripe is as large as possible.
-    ///
-    /// # Errors
-    /// See [`StripeIo::write`]. Stripes already written are deleted as far as possible.
+    /// After a failure, the stripes already written are deleted as far as possible.
     pub async fn write_all(&self, profile: Profile, data: Bytes) -> Result<Vec<Stripe>> {
         let stripe_bytes = profile.checked()?.stripe_bytes_max() as usize;
         let mut starts = (0..data.len()).step_by(stripe_bytes);

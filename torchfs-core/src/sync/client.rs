@@ -55,7 +55,6 @@ impl Client {
     }
 
     /// The client below this one, for its statistics and for [`Client::block_on`].
-    #[must_use]
     pub fn as_async(&self) -> &client::Client {
         self.0.client()
     }

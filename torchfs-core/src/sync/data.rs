@@ -59,7 +59,6 @@ impl SampleSet {
 
 impl Iter<Batch> {
     /// The number of batches that are left, as [`Batches::remaining`](data::Batches::remaining).
-    #[must_use]
     pub fn remaining(&self) -> Option<usize> {
         let (_, at_most) = self.size_hint();
         at_most

@@ -39,7 +39,6 @@ impl FileReader {
     }
 
     /// The attributes of its version.
-    #[must_use]
     pub fn attr(&self) -> &Attr {
         &self.attr
     }

@@ -56,13 +56,11 @@ impl SampleSet {
 
 impl OrderedSamples {
     /// The number of samples that this rank has in an epoch.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.parts.last().map_or(0, |(part, _)| part.end)
     }
 
     /// Whether it has none.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }

@@ -18,13 +18,11 @@ pub struct StagedDirectory {
 
 impl StagedDirectory {
     /// Where the new files belong.
-    #[must_use]
     pub fn path(&self) -> &RemotePath {
         self.staged.path()
     }
 
     /// The inode at its path.
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.staged.ino()
     }

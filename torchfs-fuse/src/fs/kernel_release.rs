@@ -21,9 +21,7 @@ impl KernelRelease {
     pub const NAME_EPOCHS: KernelRelease = KernelRelease(6, 16);
 
     /// The release that runs, or the older one that the environment names.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the environment variable names no release.
+    /// Fails with `InvalidInput` if the environment variable names no release.
     pub fn current() -> Result<KernelRelease> {
         let running = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let running = KernelRelease::parse(&running).unwrap_or(KernelRelease(0, 0));

@@ -100,17 +100,11 @@ impl ControlInode {
     }
 
     /// Refuses to change `.torchfs` or a name in it.
-    ///
-    /// # Errors
-    /// `NotPermitted`.
     pub fn refuse_name_change(parent: InodeId, name: &Name) -> Result<()> {
         ControlInode::lookup(parent, name).map_or(Ok(()), |_| Err(not_permitted()))
     }
 
     /// Refuses to change an inode of `.torchfs`.
-    ///
-    /// # Errors
-    /// `NotPermitted`.
     pub fn refuse_change(ino: InodeId) -> Result<()> {
         ControlInode::of(ino).map_or(Ok(()), |_| Err(not_permitted()))
     }

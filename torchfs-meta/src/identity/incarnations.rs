@@ -95,7 +95,6 @@ impl Incarnations {
     }
 
     /// How this node introduces itself to a peer.
-    #[must_use]
     pub fn introduction(&self, to: MetaId) -> Introduction {
         let is_first = !self.process.lock().greeted.contains(&to);
         let identity = self.identity.lock();
@@ -108,45 +107,36 @@ impl Incarnations {
     }
 
     /// The start id of this process.
-    #[must_use]
     pub fn start(&self) -> u128 {
         self.identity.lock().starts.last().copied().unwrap_or_default()
     }
 
     /// Whether this process found that its data directory was copied, or restored from a backup.
-    #[must_use]
     pub fn is_restored(&self) -> bool {
         self.is_restored
     }
 
     /// The current start id of a peer. Messages of its other starts are refused.
-    #[must_use]
     pub fn start_of(&self, peer: MetaId) -> Option<u128> {
         self.identity.lock().met.get(&peer)?.start
     }
 
     /// Whether a peer has ever greeted this node, or answered its greeting.
-    #[must_use]
     pub fn has_met(&self, peer: MetaId) -> bool {
         self.identity.lock().met.contains_key(&peer)
     }
 
     /// Whether this node may vote.
-    #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.identity.lock().admitted
     }
 
     /// How long ago a peer reported that it does not vote yet, if that was its last report.
-    #[must_use]
     pub fn joining(&self, peer: MetaId) -> Option<Duration> {
         self.process.lock().joining.get(&peer).map(Instant::elapsed)
     }
 
     /// Allows this node to vote. All damaged data has been replaced.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn admit(&self) -> Result<()> {
         self.change(|identity| {
             if identity.damage.as_ref().is_some_and(|damage| damage.is_kept) {
@@ -167,9 +157,6 @@ impl Incarnations {
     }
 
     /// Marks the damaged stores to be kept, because the cluster continues without them.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn keep_damaged(&self) -> Result<()> {
         self.change(|identity| {
             identity.damage.iter_mut().for_each(|damage| damage.is_kept = true);
@@ -178,22 +165,17 @@ impl Incarnations {
     }
 
     /// The path of the damaged stores, if they were moved aside.
-    #[must_use]
     pub fn damaged_stores(&self) -> Option<PathBuf> {
         let is_set_aside = self.identity.lock().damage.as_ref().is_some_and(|damage| damage.is_set_aside);
         is_set_aside.then(|| damage::directory(&self.directory))
     }
 
     /// The damage of the data directory, until the node has received everything again.
-    #[must_use]
     pub fn damage(&self) -> Option<String> {
         self.identity.lock().damage.as_ref().map(|damage| damage.description.clone())
     }
 
     /// Moves damaged stores aside, unless this is already done. New stores can then be created.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn set_damage_aside(&self) -> Result<()> {
         self.change(|identity| match &mut identity.damage {
             Some(damage) if !damage.is_set_aside => {
@@ -206,9 +188,6 @@ impl Incarnations {
     }
 
     /// Moves damaged stores back, to use their readable part.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn restore_damaged(&self) -> Result<()> {
         self.change(|identity| match &mut identity.damage {
             Some(damage) => {
@@ -222,18 +201,12 @@ impl Incarnations {
 
     /// Marks this node's directory as outdated. The next start has a new incarnation, and does not vote before it has
     /// caught up. No further changes are recorded.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn renew(&self) -> Result<()> {
         self.end_with(MetaIdentity::renew)
     }
 
     /// Marks the stores in the directory as damaged. The next start moves them aside. Otherwise as
     /// [`Incarnations::renew`].
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn renew_damaged(&self, description: String) -> Result<()> {
         self.end_with(|identity| {
             identity.renew();
@@ -250,9 +223,6 @@ impl Incarnations {
     }
 
     /// Records that a peer knows this start. When all `others` do, earlier starts are forgotten.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn note_greeted(&self, peer: MetaId, others: &BTreeSet<MetaId>) -> Result<()> {
         let do_all_know = {
             let mut process = self.process.lock();
@@ -269,9 +239,7 @@ impl Incarnations {
     }
 
     /// Compares a peer's introduction with what is remembered, and records it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`] if the peer has the id of this node; an I/O error.
+    /// Fails with [`ErrorKind::InvalidInput`] if the peer has the id of this node.
     pub fn meet(&self, peer: &Introduction) -> Result<PeerMatch> {
         let met = self.change(|identity| {
             let met = compare(identity, peer)?;
@@ -295,9 +263,6 @@ impl Incarnations {
 
     /// Returns the result of [`Incarnations::meet`] without recording it. Also returns whether another process of the
     /// same node is known.
-    ///
-    /// # Errors
-    /// As [`Incarnations::meet`].
     pub fn compare_only(&self, peer: &Introduction) -> Result<(PeerMatch, bool)> {
         let identity = self.identity.lock();
         let known = identity.met.get(&peer.from).and_then(|known| known.start);

@@ -55,7 +55,7 @@ impl DirectoryLocation {
 /// Locks `directory` for node `id`. Initialises an empty directory, and checks the identity of any other. `peers` are the
 /// metadata nodes that the operator has named; none if the cluster knows them.
 ///
-/// # Errors
+/// Fails with:
 /// - [`ErrorKind::Exists`]: another process uses the directory.
 /// - [`ErrorKind::InvalidInput`]: it belongs to another node, or holds something else.
 /// - [`ErrorKind::Protocol`]: it has another format version.
@@ -104,7 +104,7 @@ pub fn no_members(directory: &Path) -> Error {
 /// Creates the data directory of a node that votes from its first start on. `fill` writes the data first, so that no node
 /// accepts the directory if this is interrupted.
 ///
-/// # Errors
+/// Fails with:
 /// - [`ErrorKind::Exists`]: another process uses the directory.
 /// - [`ErrorKind::InvalidInput`]: it is not empty.
 /// - An error of `fill`.

@@ -77,10 +77,8 @@ struct OpenDatabase {
 
 impl FjallStore {
     /// Opens the store in directory `path`, or creates it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if another process has it open, [`ErrorKind::Corrupt`] if it cannot be read, otherwise an I/O
-    /// error.
+    /// Fails with [`ErrorKind::Unavailable`] if another process has it open, and [`ErrorKind::Corrupt`] if it cannot be
+    /// read.
     pub fn open(path: &Path, options: &StoreOptions) -> Result<Self> {
         let files = RwLock::new(Some(open_files(path, options)?));
         let (damage, path) = (watch::channel(None).0, path.to_path_buf());

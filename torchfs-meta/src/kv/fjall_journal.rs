@@ -27,9 +27,7 @@ const CLEAR: u8 = 4;
 const TRAILER: &[u8] = b"FJL\x03";
 
 /// Checks the journals in `directory` and truncates a torn tail.
-///
-/// # Errors
-/// [`ErrorKind::Corrupt`] if batches that were on disk are missing, unless `options` allow it; an I/O error.
+/// Fails with [`ErrorKind::Corrupt`] if batches that were on disk are missing, unless `options` allow it.
 pub(super) fn check(directory: &Path, options: &StoreOptions) -> Result<()> {
     let journals = journals(directory)?;
     let mut sequences = Vec::new();
@@ -64,9 +62,6 @@ pub(super) fn check(directory: &Path, options: &StoreOptions) -> Result<()> {
 }
 
 /// Empties the journals in `directory`. All their data must be in tables, and the store must be closed.
-///
-/// # Errors
-/// An I/O error.
 pub(super) fn clear(directory: &Path) -> Result<()> {
     let mut journals = journals(directory)?;
     // fjall continues after the highest sequence number only if a journal exists.
@@ -80,9 +75,6 @@ pub(super) fn clear(directory: &Path) -> Result<()> {
 }
 
 /// Whether `directory` has a journal. Every store has one from its creation on.
-///
-/// # Errors
-/// An I/O error.
 pub(super) fn exist(directory: &Path) -> Result<bool> {
     Ok(!journals(directory)?.is_empty())
 }

@@ -19,7 +19,6 @@ struct MemoryView(Arc<Tree>);
 
 impl MemoryKv {
     /// Creates an empty store.
-    #[must_use]
     pub fn new() -> Self {
         MemoryKv::default()
     }

@@ -44,7 +44,6 @@ pub trait KvRead: Debug + Send + Sync {
     }
 
     /// Prepares a view for staying open while much is written. It then keeps nothing of those writes in memory.
-    #[doc(hidden)]
     fn prolong(&mut self) {}
 }
 
@@ -155,13 +154,11 @@ pub struct ClosedSignal(Weak<()>);
 
 impl ClosedSignal {
     /// Reports when the last clone of `open` is dropped.
-    #[must_use]
     pub fn new(open: &Arc<()>) -> Self {
         ClosedSignal(Arc::downgrade(open))
     }
 
     /// Whether the store is closed, so that its directory can be opened again.
-    #[must_use]
     pub fn is_closed(&self) -> bool {
         self.0.strong_count() == 0
     }

@@ -98,9 +98,6 @@ impl fmt::Debug for Consensus {
 impl Consensus {
     /// Starts node `id` on its log and state. A node that is not admitted takes part in Raft only after
     /// [`Consensus::join`].
-    ///
-    /// # Errors
-    /// An error of the storage.
     // An `async fn` would be compiled in the program that awaits it, and all of Raft with it. Tests optimise only this crate.
     pub fn start(
         id: MetaId,
@@ -146,13 +143,11 @@ impl Consensus {
     }
 
     /// As [`Incarnations::is_restored`].
-    #[must_use]
     pub fn is_restored(&self) -> bool {
         self.incarnations.is_restored()
     }
 
     /// Whether a peer has ever taken part, according to this node.
-    #[must_use]
     pub fn has_met(&self, peer: MetaId) -> bool {
         self.incarnations.has_met(peer)
     }
@@ -165,16 +160,13 @@ impl Consensus {
     }
 
     /// The id of this node.
-    #[must_use]
     pub fn id(&self) -> MetaId {
         self.id
     }
 
     /// Proposes a command. Returns after a quorum has stored it and this node has applied it.
-    ///
-    /// # Errors
-    /// [`ConsensusError::NotLeader`] if nothing was done; `Timeout` or `Unavailable` if the outcome is unknown. The
-    /// outcome of the command itself is in [`ProposalOutcome`].
+    /// Fails with [`ConsensusError::NotLeader`] if nothing was done, and `Timeout` or `Unavailable` if the outcome is
+    /// unknown. The outcome of the command itself is in [`ProposalOutcome`].
     pub async fn propose(&self, proposal: Proposal) -> Result<(ProposalOutcome, LogPosition), ConsensusError> {
         Consensus::within_attempt(self.replicate(proposal)).await
     }
@@ -206,9 +198,7 @@ impl Consensus {
 
     /// Returns the leader's term when this node's state reflects every change acknowledged before the call. This costs
     /// no message while the lease of the leader is valid, otherwise a round of heartbeats.
-    ///
-    /// # Errors
-    /// [`ConsensusError::NotLeader`], or `Unavailable` if no quorum answers.
+    /// Fails with [`ConsensusError::NotLeader`], or `Unavailable` if no quorum answers.
     pub async fn read_barrier(&self) -> Result<u64, ConsensusError> {
         let option = LinearizerOption::new(None, true).with_wait_timeout(META_ATTEMPT_DEADLINE / 2);
         let Ok(ready) = timeout(META_ATTEMPT_DEADLINE, self.raft.ensure_linearizable(option)).await else {
@@ -231,7 +221,6 @@ impl Consensus {
 
     /// The age of the last request by which a quorum confirmed this leader. No other node led before that request.
     /// `None` if there was none.
-    #[must_use]
     pub fn confirmed(&self) -> Option<Duration> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -242,26 +231,22 @@ impl Consensus {
     }
 
     /// The current term, if this node believes that it leads.
-    #[must_use]
     pub fn leading(&self) -> Option<u64> {
         self.raft.as_leader().ok().map(|leader| leader.leader_id().term)
     }
 
     /// The latest term that this node knows.
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().current_term
     }
 
     /// The current leader, as far as this node knows.
-    #[must_use]
     pub fn leader(&self) -> Option<MetaId> {
         self.raft.metrics().borrow_watched().current_leader.map(MetaId)
     }
 
     /// The state of all metadata nodes. A node is `outdated` if its release is too old to take part, `joining` if it
     /// does not vote yet, and `down` if it does not answer the leader.
-    #[must_use]
     pub fn member_statuses(&self) -> Vec<MemberStatus> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
@@ -288,17 +273,11 @@ impl Consensus {
     }
 
     /// Triggers a snapshot, after which the log can be purged.
-    ///
-    /// # Errors
-    /// If the node has stopped.
     pub async fn compact(&self) -> Result<()> {
         self.raft.trigger().snapshot().await.map_err(|fatal| Error::new(ErrorKind::Unavailable, fatal.to_string()))
     }
 
     /// Makes a snapshot of the state and purges all log entries that it reflects.
-    ///
-    /// # Errors
-    /// If the node has stopped, or `Timeout`.
     pub async fn purge_log(&self) -> Result<()> {
         let Some(applied) = self.applied() else { return Ok(()) };
         self.compact().await?;
@@ -349,13 +328,11 @@ impl Consensus {
     }
 
     /// The index of the last entry that was purged, if any.
-    #[must_use]
     pub fn purged(&self) -> Option<u64> {
         self.raft.metrics().borrow_watched().purged.map(|id| id.index)
     }
 
     /// The index of the last entry that this node applied, if any.
-    #[must_use]
     pub fn applied(&self) -> Option<u64> {
         self.raft.metrics().borrow_watched().last_applied.map(|id| id.index)
     }

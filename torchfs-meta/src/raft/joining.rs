@@ -254,9 +254,7 @@ impl Consensus {
     }
 
     /// Introduces this process to a peer, and records the peer's introduction.
-    ///
-    /// # Errors
-    /// `Exists` if this process must not take part, because another process has replaced it.
+    /// Fails with `Exists` if this process must not take part, because another process has replaced it.
     async fn greet(&self, peer: MetaId) -> Result<GreetingReply> {
         let own = self.incarnations.introduction(peer);
         let (incarnations, others) = (self.incarnations.clone(), self.peers.others().collect());

@@ -58,7 +58,6 @@ pub struct LogEnd(Arc<LogInner>);
 
 impl LogEnd {
     /// The last entry; `None` if the log has never had one.
-    #[must_use]
     pub fn get(&self) -> Option<LogId> {
         self.0.memory.lock().last
     }
@@ -76,17 +75,11 @@ impl LogBarrier {
 }
 
 /// The last entry of the log in `store`. No other code may use the store at the same time.
-///
-/// # Errors
-/// [`ErrorKind::Corrupt`], or an I/O error.
 pub fn last_entry(store: &dyn KvStore) -> Result<Option<LogId>> {
     Ok(load(&*store.space("log")?)?.last)
 }
 
 /// Makes the new log in `store` continue after the entry `last`, with a vote of its term.
-///
-/// # Errors
-/// An I/O error.
 pub(super) fn begin_after(store: &dyn KvStore, last: LogId, vote: &Vote) -> Result<()> {
     let changes = vec![(PURGED.to_vec(), Some(encode(&last)?)), (VOTE.to_vec(), Some(encode(vote)?))];
     store.space("log")?.write(WriteBatch { changes }, Durability::Disk)
@@ -140,9 +133,6 @@ enum WriteCompletion {
 
 impl LogStore {
     /// Opens the log in `store`. `state` is synchronised first, because Raft may purge what it reflects.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`], or what the operating system says.
     pub fn open(store: &dyn KvStore, state: Arc<dyn KvStore>) -> Result<Self> {
         state.sync()?;
         let kv = store.space("log")?;
@@ -165,7 +155,6 @@ impl LogStore {
     }
 
     /// Returns a handle that reads the last entry id, even after Raft has taken ownership of the log.
-    #[must_use]
     pub fn end(&self) -> LogEnd {
         LogEnd(self.shared.clone())
     }
@@ -175,7 +164,6 @@ impl LogStore {
     }
 
     /// The number of synchronous disk writes.
-    #[must_use]
     pub fn disk_writes(&self) -> u64 {
         self.shared.disk_writes.load(Ordering::Relaxed)
     }
@@ -185,9 +173,7 @@ impl LogStore {
     /// The state may be ahead of the log by the entries that were being written when the power failed, because entries
     /// are applied as soon as a quorum has them. However, a node that has applied an entry has voted, and all purged
     /// entries must be in the state or in a snapshot.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`] if one of the two has lost changes.
+    /// Fails with [`ErrorKind::Corrupt`] if one of the two has lost changes.
     pub fn check_reaches(&self, state: &StateStore) -> Result<()> {
         let memory = self.shared.memory.lock();
         let applied = state.applied()?;

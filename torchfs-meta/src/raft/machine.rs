@@ -110,9 +110,6 @@ impl AppliedRecord {
 
 impl StateStore {
     /// Opens the state in `store`. Snapshots are in `directory`.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`], or an I/O error.
     pub fn open(store: Arc<dyn KvStore>, directory: &Path) -> Result<Self> {
         std::fs::create_dir_all(directory).io(|| format!("make directory {}", directory.display()))?;
         let pointer = store.space("current")?;
@@ -153,9 +150,6 @@ impl StateStore {
     }
 
     /// A consistent view of the current state.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn view(&self) -> Result<Box<dyn KvRead>> {
         self.current().kv.view()
     }
@@ -168,17 +162,12 @@ impl StateStore {
     }
 
     /// The id of the last entry that the state reflects.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn applied(&self) -> Result<Option<LogId>> {
         Ok(read_record(&*self.current().kv)?.applied)
     }
 
     /// The last entry of the snapshot, if the snapshot is newer than the state. Raft installs it at its start.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`] if the snapshot is incomplete.
+    /// Fails with [`ErrorKind::Corrupt`] if the snapshot is incomplete.
     pub fn newer_snapshot(&self, applied: Option<LogId>) -> Result<Option<LogId>> {
         match &*self.snapshot.lock() {
             Some((meta, file)) if meta.last_log_id > applied => {
@@ -190,25 +179,21 @@ impl StateStore {
     }
 
     /// The id of the cluster; `None` until the state has it.
-    #[must_use]
     pub fn cluster(&self) -> watch::Receiver<Option<ClusterId>> {
         self.cluster.subscribe()
     }
 
     /// The rules for connections. They change at the latest when the change is acknowledged.
-    #[must_use]
     pub fn access_rules(&self) -> watch::Receiver<Arc<AccessRules>> {
         self.access_rules.subscribe()
     }
 
     /// The active format level. The log may hold operations up to this level.
-    #[must_use]
     pub fn format_level(&self) -> u32 {
         self.format_level.load(Ordering::Acquire)
     }
 
     /// The cluster time of the last applied entry.
-    #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
         *self.cluster_time.lock()
     }
@@ -218,21 +203,16 @@ impl StateStore {
     }
 
     /// Recent changes, numbered by log index.
-    #[must_use]
     pub fn feed(&self) -> &ChangeFeed {
         &self.feed
     }
 
     /// The directory of the snapshots.
-    #[must_use]
     pub fn snapshot_directory(&self) -> &Path {
         &self.directory
     }
 
     /// Makes all applied changes durable.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn sync(&self) -> Result<()> {
         self.store.sync()
     }
@@ -376,9 +356,6 @@ impl StateStore {
     }
 
     /// Fills a new store with the state of a backup. `last` becomes its last applied entry.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub(super) fn restore(
         &self,
         backup: &SnapshotFile,
@@ -509,9 +486,6 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Creates the state machine for `state`.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn new(state: Arc<StateStore>) -> Result<Self> {
         let record = read_record(&*state.current().kv)?;
         state.remove_outdated_snapshots()?;

@@ -49,13 +49,11 @@ impl VoterCount {
 
 impl Consensus {
     /// The metadata nodes that this node knows, with their present addresses.
-    #[must_use]
     pub fn members(&self) -> Members {
         self.peers.members()
     }
 
     /// The members as this leader sees them.
-    #[must_use]
     pub fn member_list(&self) -> Vec<MetaMember> {
         // Two borrows at a time would block each other when Raft writes.
         let metrics = self.raft.metrics().borrow_watched().clone();
@@ -83,17 +81,11 @@ impl Consensus {
     }
 
     /// Adds a node as a learner. It need not run yet.
-    ///
-    /// # Errors
-    /// [`ConsensusError::NotLeader`], or the reason why it cannot be added.
     pub async fn add_learner(&self, id: MetaId, addr: &str) -> Result<(), ConsensusError> {
         changed(self.raft.add_learner(id.0, BasicNode::new(addr), false).await)
     }
 
     /// Makes a learner that has caught up a voter, if there is one, and completes an interrupted change.
-    ///
-    /// # Errors
-    /// As [`Consensus::add_learner`].
     pub async fn promote_learner(&self) -> Result<Option<MetaId>, ConsensusError> {
         let is_joint = self.raft.metrics().borrow_watched().membership_config.get_joint_config().len() > 1;
         if is_joint {
@@ -117,9 +109,7 @@ impl Consensus {
     }
 
     /// Removes a node. If it is this one, another node first becomes the leader, and has to be asked.
-    ///
-    /// # Errors
-    /// [`ConsensusError::NotLeader`]; `Conflict` if the other nodes would have no quorum.
+    /// Fails with `Conflict` if the other nodes would have no quorum.
     pub async fn remove_member(&self, id: MetaId) -> Result<(), ConsensusError> {
         let members = self.member_list();
         let Some(member) = members.iter().find(|member| member.status.id == id) else { return Ok(()) };

@@ -86,9 +86,6 @@ pub struct Proposal {
 
 impl Proposal {
     /// Encodes a proposal. `wall` is the wall time. Only stored entries of format level 1 lack it.
-    ///
-    /// # Errors
-    /// Never in practice: everything in a command can be encoded.
     pub fn new(time: Timestamp, wall: Option<Timestamp>, command: &Command) -> Result<Self> {
         let mut encoded = encode(&(time, command))?;
         if let Some(wall) = wall {
@@ -109,9 +106,7 @@ impl Proposal {
     }
 
     /// Decodes the arguments of [`Proposal::new`].
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`] if this is not a proposal of this version.
+    /// Fails with [`ErrorKind::Corrupt`] if this is not a proposal of this version.
     pub fn decode(&self) -> Result<(Timestamp, Option<Timestamp>, Command)> {
         self.decode_with_sender().map(|(time, wall, _, command)| (time, wall, command))
     }
@@ -136,13 +131,11 @@ impl Proposal {
     }
 
     /// The size in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.encoded.len()
     }
 
     /// Whether the encoding is empty, which is never the case.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.encoded.is_empty()
     }

@@ -176,7 +176,6 @@ pub struct RaftPeers {
 impl RaftPeers {
     /// Creates the connections of node `id`. `configured` has the members of a new cluster. In an existing one, it only
     /// replaces the addresses of members.
-    #[must_use]
     pub fn new(
         id: MetaId,
         configured: BTreeMap<MetaId, String>,
@@ -218,7 +217,6 @@ impl RaftPeers {
     }
 
     /// The latest known members. Before the cluster exists, these are the configured ones.
-    #[must_use]
     pub fn members(&self) -> Members {
         let own = self.log.get().map(MembershipReader::read).unwrap_or_default();
         let reported = self.reported.lock().clone();
@@ -235,7 +233,6 @@ impl RaftPeers {
     }
 
     /// Set when most peers report that they belong to another cluster. This node is then in the wrong cluster.
-    #[must_use]
     pub fn alarm(&self) -> watch::Receiver<Option<Error>> {
         self.alarm.subscribe()
     }
@@ -274,9 +271,6 @@ impl RaftPeers {
     }
 
     /// Checks that a peer has a certificate, by connecting with TLS only.
-    ///
-    /// # Errors
-    /// The error of the connection.
     pub(super) async fn require_tls(&self, peer: MetaId) -> Result<()> {
         let client = RaftClient::new(self.addr(peer)?, self.endpoint.clone().tls_only());
         self.exchange(&client, peer, PeerRequest::Start, TLS_CHECK_DEADLINE).await.map(drop)

@@ -60,7 +60,6 @@ impl fmt::Debug for PeerService {
 
 impl Consensus {
     /// The service that answers the other nodes.
-    #[must_use]
     pub fn service(&self) -> Arc<dyn RaftService> {
         Arc::new(PeerService::new(self))
     }

@@ -45,9 +45,7 @@ impl PeerLevels {
     }
 
     /// Checks that a process of a peer supports the active level. A new node has level 1, which needs no report.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] until the peer reports a sufficient level.
+    /// Fails with [`ErrorKind::Unavailable`] until the peer reports a sufficient level.
     pub(super) fn check(&self, peer: MetaId, start: u128) -> Result<()> {
         let active = self.state.format_level();
         let reported = self.reported.lock().get(&peer).copied();

@@ -82,7 +82,6 @@ pub struct NodeReports {
 impl NodeReports {
     /// Creates an empty table. `disk` holds this node's data directory; `format_level` is the highest level that it
     /// supports.
-    #[must_use]
     pub fn new(disk: DiskReserve, own: OwnDirectory, format_level: u32) -> Self {
         let (peers, last_levels, leader_at_request, shortage, has_found_leader) = Default::default();
         let clock = Mutex::new(WallClock::new(Instant::now(), SystemTime::now().into()));
@@ -100,10 +99,7 @@ impl NodeReports {
         }
     }
 
-    /// This node's own report.
-    ///
-    /// # Errors
-    /// If the file system of the data directory does not answer.
+    /// This node's own report. Fails if the file system of the data directory does not answer.
     pub fn own(&self) -> Result<NodeReport> {
         Ok(NodeReport {
             format_level: self.format_level,
@@ -115,7 +111,6 @@ impl NodeReports {
     }
 
     /// The content of this node's data directory.
-    #[must_use]
     pub fn directory(&self) -> DirectoryReport {
         let incarnations = &self.own.incarnations;
         let damage = incarnations.damage();
@@ -157,13 +152,11 @@ impl NodeReports {
     }
 
     /// The last answer of each peer.
-    #[must_use]
     pub fn peers(&self) -> BTreeMap<MetaId, ReceivedReport> {
         self.lock().clone()
     }
 
     /// The wall time that most metadata nodes agree on.
-    #[must_use]
     pub fn wall_time(&self) -> Timestamp {
         self.clock.lock().read(Instant::now(), SystemTime::now().into())
     }
@@ -223,7 +216,6 @@ impl NodeReports {
     }
 
     /// The disk of this node.
-    #[must_use]
     pub fn disk(&self) -> &DiskReserve {
         &self.disk
     }

@@ -28,7 +28,6 @@ const REPORT_DEADLINE: Duration = Duration::from_millis(500);
 
 impl Consensus {
     /// The reports of all metadata nodes.
-    #[must_use]
     pub fn reports(&self) -> &NodeReports {
         &self.reports
     }
@@ -60,7 +59,6 @@ impl Consensus {
     }
 
     /// Instructions for the operator if too few metadata nodes have an intact data directory to elect a leader.
-    #[must_use]
     pub fn advice(&self) -> Option<String> {
         let leader = self.leader();
         // Before the first election of a new cluster, the peers report empty directories.

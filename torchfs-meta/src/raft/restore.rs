@@ -26,9 +26,6 @@ pub struct BackupSnapshot {
 
 impl BackupSnapshot {
     /// Opens the snapshot that begins at `offset` of a file, and verifies all of it.
-    ///
-    /// # Errors
-    /// `Corrupt`, or an I/O error.
     pub fn open(path: &Path, offset: u64) -> Result<Self> {
         let (meta, file) = SnapshotFile::open_at(path, offset)?;
         file.for_each(|_| Ok(()))?;
@@ -37,9 +34,6 @@ impl BackupSnapshot {
     }
 
     /// Fills new stores. `id` becomes the only member, so that no node with an old directory takes part.
-    ///
-    /// # Errors
-    /// An I/O error.
     pub fn restore(&self, id: MetaId, backup: RestoredBackup, log: &dyn KvStore, state: &StateStore) -> Result<()> {
         let old = self.meta.last_log_id;
         let (term, index) = old.map_or((0, 0), |last| (last.leader_id.term, last.index));

@@ -51,17 +51,13 @@ impl std::panic::RefUnwindSafe for SnapshotFile {}
 
 impl SnapshotFile {
     /// Opens a file and checks its header.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`] if it is not a snapshot, [`ErrorKind::Protocol`] if it is of another format version.
+    /// Fails with [`ErrorKind::Corrupt`] if it is not a snapshot, and [`ErrorKind::Protocol`] if it is of another
+    /// format version.
     pub fn open(path: &Path) -> Result<(SnapshotMeta, SnapshotFile)> {
         SnapshotFile::open_at(path, 0)
     }
 
     /// Opens a snapshot that begins at `start` of a file and ends with it.
-    ///
-    /// # Errors
-    /// As [`SnapshotFile::open`].
     pub fn open_at(path: &Path, start: u64) -> Result<(SnapshotMeta, SnapshotFile)> {
         let (meta, file) = OpenSnapshot::open(path, start)?;
         Ok((meta, SnapshotFile { path: path.to_path_buf(), file: Arc::new(OnceLock::from(Ok(file))), view: None }))
@@ -85,15 +81,11 @@ impl SnapshotFile {
     }
 
     /// The path at which the file was opened or written.
-    #[must_use]
     pub fn path(&self) -> &Path {
         self.file().map_or(&self.path, |file| &file.path)
     }
 
     /// Calls `take` with every run of keys in order. Verifies the whole file.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corrupt`], or an error of `take`.
     pub fn for_each(&self, mut take: impl FnMut(Vec<KeyValue>) -> Result<()>) -> Result<()> {
         let file = self.file()?;
         let mut blocks = file.blocks();

@@ -72,16 +72,12 @@ fn needs_space(command: &Command) -> bool {
 
 impl Consensus {
     /// Whether the metadata nodes have no disk space for further changes.
-    #[must_use]
     pub fn is_disk_short(&self) -> bool {
         self.reports.shortage().is_some()
     }
 
     /// Checks that the metadata nodes have space for a change. A retry of a change that is already applied is always
-    /// accepted.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NoSpace`], which names the full disks; [`ConsensusError::NotLeader`].
+    /// accepted. Fails with `NoSpace`, which names the full disks.
     pub async fn check_space(&self, command: &Command) -> Result<(), ConsensusError> {
         let Some(shortage) = self.reports.shortage().filter(|_| needs_space(command)) else {
             return Ok(());

@@ -48,10 +48,8 @@ impl MetadataServer {
     }
 
     /// Waits until the storage nodes that are up have stored the revoked tokens. Late ones store them too.
-    ///
-    /// # Errors
-    /// Unless more than half of all have, and one node of each backup: `Conflict` if too few are up, and otherwise
-    /// `Unavailable`, which clients retry.
+    /// Fails unless more than half of all have, and one node of each backup. The error is `Conflict` if too few are up,
+    /// and otherwise `Unavailable`, which clients retry.
     pub(super) async fn wait_for_stored_revocation(&self, token: TokenId) -> Result<()> {
         let began = Instant::now();
         if self.state.format_level() < FORMAT_LEVEL_14 || self.state.access_rules().borrow().allows_plain != Some(false)

@@ -270,9 +270,6 @@ fn check_room(tx: &Tx<'_>, token: TokenId, bytes: u64) -> TxResult<u64> {
 }
 
 /// How many stripes a token may get now, at least one.
-///
-/// # Errors
-/// As [`AllocationOp::Record`].
 pub(crate) fn allocatable(view: &dyn KvRead, token: TokenId, profile: Profile, shard_bytes: u32) -> Result<u32> {
     let bytes = data_bytes(profile, shard_bytes);
     let ahead = check_room(&Tx::new(view), token, bytes)? / bytes;

@@ -29,9 +29,6 @@ pub(super) fn set_rebalancing(tx: &mut Tx<'_>, is_rebalancing: bool) -> TxResult
 }
 
 /// Whether an administrator has requested that shards move from fuller nodes to emptier ones.
-///
-/// # Errors
-/// If the store fails.
 pub fn is_rebalancing(view: &dyn KvRead) -> Result<bool> {
     Ok(Tx::new(view).get(&keys::rebalancing())?.unwrap_or(false))
 }

@@ -30,10 +30,7 @@ const DOMAIN_BYTES_MAX: usize = 2048;
 const NODES_MAX: usize = 1024;
 
 /// Checks the registration data of a storage node. The leader calls this before it proposes the registration, because
-/// all replicas store the data and terminals display it.
-///
-/// # Errors
-/// `InvalidInput`. The message does not quote the data.
+/// all replicas store the data and terminals display it. The error does not quote the data.
 pub fn check_registration(addr: &str, domain: &FailureDomain) -> Result<()> {
     let domain_bytes: usize = domain.levels().map(|(level, value)| level.len() + value.len() + 2).sum();
     let (bytes, what, bytes_max) = match addr.len() > ADDR_BYTES_MAX {
@@ -209,18 +206,12 @@ pub(super) fn forget_node(tx: &mut Tx<'_>, node: NodeId) -> TxResult<NodeUuid> {
 }
 
 /// The id of a storage node by its number; `None` if there is no such node.
-///
-/// # Errors
-/// If the store fails.
 pub fn node_uuid(view: &dyn KvRead, node: NodeId) -> Result<Option<NodeUuid>> {
     let record: Option<NodeRecord> = Tx::new(view).get(&keys::node(node))?;
     Ok(record.map(|record| record.uuid))
 }
 
 /// Whether a node has shards of any stripe, in use or garbage.
-///
-/// # Errors
-/// If the store fails.
 pub fn holds_shards(view: &dyn KvRead, node: NodeId) -> Result<bool> {
     Ok(has_shards(&Tx::new(view), node)?)
 }

@@ -265,9 +265,6 @@ pub(super) fn collect_orphans(tx: &mut Tx<'_>, before: Timestamp) -> TxResult<()
 }
 
 /// Whether all these inodes have been removed.
-///
-/// # Errors
-/// If the store fails.
 pub fn are_collected(view: &dyn KvRead, inodes: &[InodeId]) -> Result<bool> {
     let tx = Tx::new(view);
     for &ino in inodes {

@@ -18,10 +18,7 @@ struct ActiveLevel {
     release: String,
 }
 
-/// The active format level.
-///
-/// # Errors
-/// [`ErrorKind::Protocol`] if this release does not support the level; an error of the store.
+/// The active format level. Fails with [`ErrorKind::Protocol`] if this release does not support the level.
 pub fn format_level(view: &dyn KvRead) -> Result<u32> {
     Ok(read(&Tx::new(view))?)
 }

@@ -29,9 +29,6 @@ const RUN_ADDITIONS: usize = 64 * 1024;
 
 /// Returns a description of every violated rule, up to 10,000. The result is empty if the state is consistent. It needs
 /// memory for each file.
-///
-/// # Errors
-/// If the store fails or a record cannot be read.
 pub fn fsck(view: &dyn KvRead) -> Result<Vec<String>> {
     check_all(view, None)
 }

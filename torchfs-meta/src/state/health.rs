@@ -20,10 +20,7 @@ const PAGE: usize = 4096;
 const DROPPED_AT_A_TIME: usize = 512;
 
 /// The totals, the erasure code of the root directory, and the redundancy of all files. Reads the records of all degraded
-/// stripes.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// stripes. Fails if the cluster is not founded.
 pub fn health(view: &dyn KvRead) -> Result<(Totals, Profile, StorageHealth)> {
     let tx = Tx::new(view);
     let down = down_nodes(&tx)?;
@@ -76,9 +73,6 @@ pub(crate) fn root_profile(view: &dyn KvRead) -> Result<Profile> {
 }
 
 /// Some of the stripes of files with more damaged and missing shards than their parity.
-///
-/// # Errors
-/// If the store fails.
 pub fn suspect_stripes(view: &dyn KvRead, limit: usize) -> Result<Vec<StripeId>> {
     let tx = Tx::new(view);
     let down = down_nodes(&tx)?;
@@ -96,9 +90,7 @@ pub fn suspect_stripes(view: &dyn KvRead, limit: usize) -> Result<Vec<StripeId>>
 }
 
 /// The condition of each of these stripes.
-///
-/// # Errors
-/// `InvalidInput` if there are too many; an error of the store; or if the cluster is not founded.
+/// Fails with `InvalidInput` if there are too many, and if the cluster is not founded.
 pub fn stripe_conditions(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<StripeCondition>> {
     check_count(stripes.len())?;
     let tx = Tx::new(view);
@@ -115,9 +107,7 @@ pub(super) fn check_count(stripes: usize) -> Result<()> {
 }
 
 /// Answers [`MetaQuery::ShardHashes`](torchfs_protocol::meta::MetaQuery::ShardHashes).
-///
-/// # Errors
-/// `InvalidInput` if there are too many, or an error of the store.
+/// Fails with `InvalidInput` if there are too many.
 pub fn shard_hashes(view: &dyn KvRead, shards: &[ShardId]) -> Result<Vec<Option<ShardHash>>> {
     check_count(shards.len())?;
     let tx = Tx::new(view);
@@ -127,9 +117,6 @@ pub fn shard_hashes(view: &dyn KvRead, shards: &[ShardId]) -> Result<Vec<Option<
 }
 
 /// Answers [`MetaQuery::BadShards`](torchfs_protocol::meta::MetaQuery::BadShards).
-///
-/// # Errors
-/// If the store fails.
 pub fn bad_shards(view: &dyn KvRead) -> Result<Vec<(NodeId, u64)>> {
     let (tx, mut nodes) = (Tx::new(view), BTreeMap::new());
     for id in totals::degraded(&tx, &BTreeSet::new())? {
@@ -142,9 +129,6 @@ pub fn bad_shards(view: &dyn KvRead) -> Result<Vec<(NodeId, u64)>> {
 }
 
 /// The stripes that would be lost without a node, even if every other node is up.
-///
-/// # Errors
-/// If the store fails.
 pub fn stripes_lost_without(view: &dyn KvRead, node: NodeId) -> Result<BTreeSet<StripeId>> {
     let (mut lost, mut after) = (BTreeSet::new(), None);
     loop {
@@ -162,18 +146,12 @@ pub fn stripes_lost_without(view: &dyn KvRead, node: NodeId) -> Result<BTreeSet<
 }
 
 /// The shards on a node, ordered by stripe and starting after `after`. The result fits into one operation.
-///
-/// # Errors
-/// If the store fails.
 pub fn shards_of_node(view: &dyn KvRead, node: NodeId, after: Option<StripeId>) -> Result<Vec<ShardId>> {
     let stripes = stripes_of_node(view, node, after, DROPPED_AT_A_TIME)?;
     Ok(shards_on(node, &stripes).map(|found| found.shard).collect())
 }
 
 /// Answers [`MetaQuery::NodeShards`](torchfs_protocol::meta::MetaQuery::NodeShards).
-///
-/// # Errors
-/// If the store fails.
 pub fn node_shards(view: &dyn KvRead, node: NodeId, after: Option<StripeId>) -> Result<Vec<NodeShard>> {
     Ok(shards_on(node, &stripes_of_node(view, node, after, PAGE)?).collect())
 }

@@ -14,9 +14,6 @@ pub(super) fn use_meta_id(tx: &mut Tx<'_>, id: MetaId) -> TxResult<()> {
 }
 
 /// The highest id of the metadata nodes that were added or removed; `None` before the first change.
-///
-/// # Errors
-/// If the store fails.
 pub fn last_meta_id(view: &dyn KvRead) -> Result<Option<MetaId>> {
     Ok(Tx::new(view).get(&keys::last_meta_id())?)
 }
@@ -44,9 +41,6 @@ pub(super) fn confirm_restore(tx: &mut Tx<'_>, now: Timestamp) -> TxResult<()> {
 }
 
 /// The backup from which the state was restored, until an administrator has confirmed it.
-///
-/// # Errors
-/// If the store fails.
 pub fn restored_backup(view: &dyn KvRead) -> Result<Option<RestoredBackup>> {
     Ok(Tx::new(view).get(&keys::restored_backup())?)
 }

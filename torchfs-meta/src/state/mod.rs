@@ -140,9 +140,7 @@ pub(crate) use maintenance::{RepairSettings, early_expiry};
 pub use members::{last_meta_id, restored_backup};
 pub(crate) use move_search::MoveSearch;
 pub use parity::are_stripes_counted;
-pub use query::query;
-#[doc(hidden)]
-pub use query::query_feature;
+pub use query::{query, query_feature};
 pub(crate) use query::{query_in_scope, query_names};
 pub(crate) use reclaim::{UnrestorableInode, deleted_on, unrestorable_inodes, versions_to_drop};
 pub use repair_survey::{NodeAvailability, RepairSurvey, RepairableStripe, repair_survey};
@@ -206,9 +204,7 @@ impl From<Timestamp> for EntryTimes {
 ///
 /// The changes must be written even if the operation failed, because they include the stored answer. The caller has
 /// already checked that a client may propose the operation ([`MetaRequest::is_public`]).
-///
-/// # Errors
-/// If the store fails or holds an invalid record. No further command may be applied then.
+/// Fails if the store fails or holds an invalid record. No further command may be applied then.
 pub fn apply(view: &dyn KvRead, times: EntryTimes, command: &Command) -> Result<(WriteBatch, Result<MetaResponse>)> {
     apply_from(view, times, (None, None), command)
 }
@@ -238,7 +234,6 @@ pub(crate) fn apply_from(
 }
 
 /// The inodes and names that a batch of [`apply`] changes.
-#[must_use]
 pub fn changes(batch: &WriteBatch) -> Vec<ChangedObject> {
     // The steps of a snapshot would overflow the feed, which empties the caches of all clients.
     let unwatched = keys::unwatched();

@@ -94,9 +94,6 @@ pub(super) fn find_in_use(tx: &Tx<'_>, id: StripeId) -> TxResult<Option<StripeRe
 }
 
 /// Answers [`MetaQuery::StripeRecords`](torchfs_protocol::meta::MetaQuery::StripeRecords).
-///
-/// # Errors
-/// If the store fails.
 pub fn stripe_records(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<Option<Stripe>>> {
     super::health::check_count(stripes.len())?;
     let tx = Tx::new(view);
@@ -105,9 +102,6 @@ pub fn stripe_records(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<Opt
 }
 
 /// Answers [`MetaQuery::StripeUsage`](torchfs_protocol::meta::MetaQuery::StripeUsage).
-///
-/// # Errors
-/// If the store fails.
 pub fn stripe_usage(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<Option<StripeUsage>>> {
     super::health::check_count(stripes.len())?;
     let tx = Tx::new(view);

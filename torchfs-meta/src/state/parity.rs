@@ -85,9 +85,6 @@ fn edit(tx: &mut Tx<'_>, edit: impl FnOnce(&mut ParityCounts)) -> TxResult<()> {
 }
 
 /// Whether all stripes in use are counted.
-///
-/// # Errors
-/// If the store fails.
 pub fn are_stripes_counted(view: &dyn KvRead) -> Result<bool> {
     Ok(ParityCounts::read(&Tx::new(view))?.counted_below == StripeId(u64::MAX))
 }

@@ -24,9 +24,6 @@ use torchfs_protocol::{ClientId, Error, ErrorKind, InodeId, Result, StripeId};
 /// Answers a query. [`MetaQuery::FsStat`], [`MetaQuery::Status`] and [`MetaQuery::Health`] also need data from
 /// heartbeats and are `Unsupported` here: see [`totals`](super::totals()), [`fs_stat`](super::fs_stat()) and
 /// [`health`](super::health()).
-///
-/// # Errors
-/// The error of the query; [`ErrorKind::Corrupt`] or an error of the store if the store fails.
 pub fn query(view: &dyn KvRead, query: &MetaQuery) -> Result<QueryReply> {
     query_in_scope(view, None, query)
 }
@@ -66,10 +63,6 @@ fn checked<'a>(view: &'a dyn KvRead, token: Option<TokenId>, query: &MetaQuery) 
 }
 
 /// Answers the query of a feature. Only the leader can describe the holders, so that is `Unsupported` here.
-///
-/// # Errors
-/// As for [`query`].
-#[doc(hidden)]
 pub fn query_feature(view: &dyn KvRead, token: Option<TokenId>, query: &FeatureQuery) -> Result<FeatureAnswer> {
     let tx = &mut Tx::new(view);
     scope::enter(tx, token)?;

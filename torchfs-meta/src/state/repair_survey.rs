@@ -59,9 +59,6 @@ pub struct RepairSurvey {
 ///
 /// Stripes that cannot be repaired displace no others. Those without a spare node are only counted. Up to `limit`
 /// unreadable ones are returned in addition, and each `round` chooses different ones.
-///
-/// # Errors
-/// If the store fails.
 pub fn repair_survey(view: &dyn KvRead, nodes: &NodeAvailability, limit: usize, round: u32) -> Result<RepairSurvey> {
     let tx = Tx::new(view);
     let (mut survey, mut urgent) = (RepairSurvey::default(), UrgentStripes::new(nodes, limit, round));

@@ -15,10 +15,7 @@ const SKIPPED_NODES: u32 = 1000;
 const SKIPPED_META_IDS: u64 = 100;
 
 /// The changes that make the state of a backup the first state of a new cluster. Releases that would delete shards
-/// before the confirmation cannot use it.
-///
-/// # Errors
-/// If the store fails, or if this release does not support the state.
+/// before the confirmation cannot use it. Fails if this release does not support the state.
 pub fn restore(view: &dyn KvRead, backup: RestoredBackup, last_id: MetaId) -> Result<WriteBatch> {
     let mut tx = Tx::new(view);
     format::set(&mut tx, FORMAT_LEVEL, env!("CARGO_PKG_VERSION"))?;

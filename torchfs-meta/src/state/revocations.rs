@@ -115,9 +115,7 @@ pub(super) fn stop_awaiting(tx: &mut Tx<'_>, node: NodeUuid) -> TxResult<()> {
 }
 
 /// Checks a token in restored metadata. Storage nodes do not wait, because they bring the revocations.
-///
-/// # Errors
-/// `Unavailable` while the token waits, and `PermissionDenied` if it is revoked.
+/// Fails with `Unavailable` while the token waits, and `PermissionDenied` if it is revoked.
 pub(crate) fn check_restored_token(view: &dyn KvRead, token: TokenId, role: Role) -> Result<()> {
     let tx = Tx::new(view);
     if token == TokenId::NONE {

@@ -48,9 +48,6 @@ pub struct AccessRules {
 }
 
 /// Reads the access rules.
-///
-/// # Errors
-/// If the store fails.
 pub fn access_rules(view: &dyn KvRead) -> Result<AccessRules> {
     Ok(rules(&Tx::new(view))?)
 }
@@ -66,7 +63,6 @@ pub(super) fn rules(tx: &Tx<'_>) -> TxResult<AccessRules> {
 }
 
 /// Whether a batch may change the result of [`access_rules`].
-#[must_use]
 pub fn changes_access(batch: &WriteBatch) -> bool {
     let is_rule = |key: &[u8]| key.first().is_some_and(|table| [keys::TOKENS, keys::ACCESS].contains(table));
     batch.changes.iter().any(|(key, _)| is_rule(key))
@@ -74,9 +70,6 @@ pub fn changes_access(batch: &WriteBatch) -> bool {
 
 /// Checks the secret and the kind of a token. [`InternalOp::UseToken`](torchfs_protocol::meta::InternalOp::UseToken)
 /// checks the rest.
-///
-/// # Errors
-/// `PermissionDenied`, or an error of the store.
 pub fn check_token(view: &dyn KvRead, id: TokenId, secret: &TokenSecret, role: Role) -> Result<Role> {
     let record: Option<TokenRecord> = Tx::new(view).get(&keys::token(id))?;
     record.ok_or_else(|| unknown_token(id))?.check(id, secret, role)
@@ -100,9 +93,6 @@ pub(super) fn retired(tx: &Tx<'_>) -> TxResult<RetiredTokens> {
 }
 
 /// The access rules and tokens, without secrets. A cluster without rules allows plain connections.
-///
-/// # Errors
-/// If the store fails.
 pub fn security_state(view: &dyn KvRead) -> Result<SecurityState> {
     let tx = Tx::new(view);
     let allows_plain: Option<bool> = tx.get(&keys::plain_access())?;

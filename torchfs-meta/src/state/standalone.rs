@@ -61,10 +61,7 @@ struct StandaloneState {
 }
 
 impl StandaloneMetaStore {
-    /// Opens a store. Founds a cluster in it if there is none.
-    ///
-    /// # Errors
-    /// If the store fails, or the erasure code is invalid.
+    /// Opens a store. Founds a cluster in it if there is none. Fails if the erasure code is invalid.
     pub fn open(kv: Box<dyn Kv>, durability: Durability, cluster: ClusterId, profile: Profile) -> Result<Self> {
         let now = Timestamp::default();
         let inner =
@@ -94,8 +91,6 @@ impl StandaloneMetaStore {
 
     /// Creates a cluster in memory for tests, with the default erasure code and `count` storage nodes, numbered from 1.
     /// Its clients get leases and delegations as from a leader.
-    #[doc(hidden)]
-    #[must_use]
     pub fn with_nodes(count: u32) -> Self {
         let kv = Box::new(MemoryKv::new());
         let store = StandaloneMetaStore::open(kv, Durability::Process, ClusterId::random(), Profile::DEFAULT);
@@ -114,24 +109,17 @@ impl StandaloneMetaStore {
     }
 
     /// The underlying key-value store.
-    #[must_use]
     pub fn kv(&self) -> &dyn Kv {
         &*self.kv
     }
 
     /// Applies an operation that clients may not use: see [`InternalOp`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub fn internal(&self, op: InternalOp) -> Result<OpReply> {
         let mut inner = self.inner.lock();
         self.apply_internal(&mut inner, op)
     }
 
     /// Applies a client's command. The change is durable when this returns. It waits for no lease and no delegation.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub fn apply_now(&self, command: &Command) -> Result<MetaResponse> {
         if !command.op.is_public() {
             return Err(Error::new(ErrorKind::NotPermitted, "only the metadata cluster itself may propose this"));

@@ -66,10 +66,7 @@ impl Totals {
 }
 
 /// Computes the totals. Stripes on nodes in `down` and stripes of deleted files are counted one by one. The other
-/// totals are stored in the state.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// totals are stored in the state. Fails if the cluster is not founded.
 pub fn totals(view: &dyn KvRead, down: &BTreeSet<NodeId>) -> Result<Totals> {
     Ok(totals_and_stripes(&Tx::new(view), down)?.0)
 }
@@ -108,9 +105,6 @@ pub(super) fn of_named_files(tx: &Tx<'_>, mut on_deleted: impl FnMut(&StripeReco
 }
 
 /// Total size of the shards that are garbage and not deleted yet.
-///
-/// # Errors
-/// If the store fails.
 pub fn garbage_bytes(view: &dyn KvRead) -> Result<u64> {
     Ok(stripe::garbage_bytes(&Tx::new(view))?)
 }
@@ -124,9 +118,6 @@ fn of_orphans(tx: &Tx<'_>) -> TxResult<BTreeMap<StripeId, u64>> {
 }
 
 /// Inodes that lost their last name before a time and use any of these stripes. Earlier versions are included.
-///
-/// # Errors
-/// If the store fails.
 pub fn orphans_in(view: &dyn KvRead, before: Timestamp, stripes: &BTreeSet<StripeId>) -> Result<Vec<InodeId>> {
     let (tx, mut found) = (Tx::new(view), Vec::new());
     let uses = |live: &BTreeMap<StripeId, u64>| live.keys().any(|id| stripes.contains(id));
@@ -141,9 +132,6 @@ pub fn orphans_in(view: &dyn KvRead, before: Timestamp, stripes: &BTreeSet<Strip
 }
 
 /// Whether no other inodes than these use any of the stripes.
-///
-/// # Errors
-/// If the store fails.
 pub fn are_used_only_by(view: &dyn KvRead, stripes: &BTreeSet<StripeId>, inodes: &[InodeId]) -> Result<bool> {
     let (tx, mut all_bytes, mut own_bytes) = (Tx::new(view), 0, 0);
     for &id in stripes {
@@ -167,9 +155,6 @@ fn each_orphan(tx: &Tx<'_>, to: &[u8], mut each: impl FnMut(InodeId, BTreeMap<St
 
 /// Inodes that lost their last name before a time, oldest first. Returns at most `limit` inodes after the key `after`,
 /// each with its key.
-///
-/// # Errors
-/// If the store fails.
 pub fn orphans(view: &dyn KvRead, after: &[u8], before: Timestamp, limit: usize) -> Result<Vec<(Vec<u8>, InodeId)>> {
     let from = if after.is_empty() { vec![keys::ORPHANS] } else { [after, &[0]].concat() };
     let found = Tx::new(view).scan(&from, &keys::orphans_before(before), limit)?;
@@ -177,16 +162,12 @@ pub fn orphans(view: &dyn KvRead, after: &[u8], before: Timestamp, limit: usize)
 }
 
 /// The key after which [`orphans`] finds the inodes that lost their last name at a time or later.
-#[must_use]
 pub fn orphans_key(time: Timestamp) -> Vec<u8> {
     keys::orphans_before(time).to_vec()
 }
 
 /// At most `limit` inodes without a name that have content, and are due for collection within a range of time. Examines a
 /// bounded number of inodes.
-///
-/// # Errors
-/// If the store fails.
 pub fn orphans_with_data(view: &dyn KvRead, due: Range<Timestamp>, limit: usize) -> Result<Vec<InodeId>> {
     const EXAMINED_MAX: usize = 16 * 1024;
     let (tx, mut found) = (Tx::new(view), Vec::new());
@@ -201,9 +182,6 @@ pub fn orphans_with_data(view: &dyn KvRead, due: Range<Timestamp>, limit: usize)
 }
 
 /// Whether the answers stored for retries take more than `bytes_max`.
-///
-/// # Errors
-/// If the store fails.
 pub fn do_answers_exceed(view: &dyn KvRead, bytes_max: u64) -> Result<bool> {
     let (mut from, to, mut bytes) = (vec![keys::ANSWERS], keys::end_of(&[keys::ANSWERS]), 0);
     loop {
@@ -218,9 +196,6 @@ pub fn do_answers_exceed(view: &dyn KvRead, bytes_max: u64) -> Result<bool> {
 }
 
 /// Whether any client was last heard of before a time.
-///
-/// # Errors
-/// If the store fails.
 pub fn has_silent_clients(view: &dyn KvRead, before: Timestamp) -> Result<bool> {
     Ok(!Tx::new(view).scan(&[keys::CLIENTS_SEEN], &keys::clients_seen_before(before), 1)?.is_empty())
 }
@@ -237,10 +212,7 @@ pub(super) fn degraded(tx: &Tx<'_>, down: &BTreeSet<NodeId>) -> TxResult<BTreeSe
     Ok(stripes)
 }
 
-/// The cluster map.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// The cluster map. Fails if the cluster is not founded.
 pub fn map(view: &dyn KvRead) -> Result<ClusterMap> {
     let tx = Tx::new(view);
     let version = counters(&tx)?.map_version;
@@ -256,9 +228,6 @@ pub(crate) fn node_record(view: &dyn KvRead, node: NodeId) -> Result<Option<Node
 }
 
 /// The storage nodes, ordered by id.
-///
-/// # Errors
-/// If the store fails.
 pub fn nodes(view: &dyn KvRead) -> Result<Vec<NodeRecord>> {
     Ok(node_records(&Tx::new(view))?)
 }
@@ -269,9 +238,6 @@ pub(super) fn node_records(tx: &Tx<'_>) -> TxResult<Vec<NodeRecord>> {
 }
 
 /// Shards on a node whose stripes became garbage before `before`, oldest first.
-///
-/// # Errors
-/// If the store fails.
 pub fn garbage_shards(view: &dyn KvRead, node: NodeId, before: Timestamp, limit: usize) -> Result<Vec<ShardId>> {
     garbage_within(view, node, Timestamp { seconds: i64::MIN, nanos: 0 }..before, limit)
 }
@@ -295,27 +261,18 @@ pub(crate) fn garbage_within(
     Ok(shards.collect::<TxResult<Vec<_>>>()?)
 }
 
-/// Unknown stripes below this id are given up.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// Unknown stripes below this id are given up. Fails if the cluster is not founded.
 pub fn horizon(view: &dyn KvRead) -> Result<StripeId> {
     Ok(counters(&Tx::new(view))?.horizon)
 }
 
-/// The first stripe id that is not reserved yet.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// The first stripe id that is not reserved yet. Fails if the cluster is not founded.
 pub fn next_stripe(view: &dyn KvRead) -> Result<StripeId> {
     Ok(counters(&Tx::new(view))?.next_stripe)
 }
 
 /// Returns those of these stripes that no file uses and no commit can use any more. Garbage is not included, because it
-/// is deleted after its grace period.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// is deleted after its grace period. Fails if the cluster is not founded.
 pub fn abandoned(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<StripeId>> {
     let tx = Tx::new(view);
     let horizon = counters(&tx)?.horizon;
@@ -331,10 +288,7 @@ pub fn abandoned(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<StripeId
 }
 
 /// How full the file system is, according to the reported loads. For nodes without a report, only the registered
-/// capacity is known.
-///
-/// # Errors
-/// If the store fails, or the cluster is not founded.
+/// capacity is known. Fails if the cluster is not founded.
 pub fn fs_stat(view: &dyn KvRead, loads: &BTreeMap<NodeId, NodeLoad>) -> Result<FsStat> {
     let tx = Tx::new(view);
     let records = node_records(&tx)?;

@@ -166,9 +166,6 @@ impl VersionRecord {
 
 /// Returns earlier versions that ended before a time, those first whose retention ends next. They take about `bytes`
 /// together, if there are enough. Versions without content are included only if `bytes` is the maximum.
-///
-/// # Errors
-/// If the store fails.
 pub fn next_versions(view: &dyn KvRead, ended_before: Timestamp, bytes: u64) -> Result<Vec<InodeId>> {
     let (tx, to) = (Tx::new(view), keys::end_of(&[keys::ORPHANS]));
     let (mut found, mut found_bytes, mut from) = (Vec::new(), 0, vec![keys::ORPHANS]);

@@ -50,9 +50,7 @@ impl MoveDemand<'_> {
 
 impl MetadataServer {
     /// Allocates stripes for a recode or a compaction.
-    ///
-    /// # Errors
-    /// Busy while garbage is in the way. `NoSpace` and `Conflict` say how to continue.
+    /// The error is busy while garbage is in the way. `NoSpace` and `Conflict` say how to continue.
     pub(crate) async fn allocate_for_move(
         &self,
         term: u64,

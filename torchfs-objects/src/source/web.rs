@@ -13,31 +13,24 @@ use torchfs_protocol::{Error, ErrorKind, Result};
 #[doc(hidden)]
 impl ObjectSource {
     /// Whether the objects are files of web servers.
-    #[must_use]
     pub fn is_on_web(&self) -> bool {
         self.provider.web().is_some()
     }
 
     /// Asks for each URL of a list whose name is wanted. `None` if the source is no list.
-    ///
-    /// # Errors
-    /// The list cannot be read.
     pub async fn list_urls(&self, is_wanted: &(dyn Fn(&str) -> bool + Sync)) -> Result<Option<UrlListing>> {
         let Some(web) = self.provider.web().filter(|_| self.url.list_path().is_some()) else { return Ok(None) };
         web.listing(is_wanted).await.map(Some).map_err(|error| error.context(format!("list {}", self.url.shown())))
     }
 
     /// The text of a list with the URLs of these names, which gives them the same names. It may contain secrets.
-    #[must_use]
     pub fn partial_list(&self, failures: &[(&str, &Error)]) -> Option<String> {
         self.provider.web()?.partial_list(failures)
     }
 
     /// Reads a file from a single answer, whatever its version. Returns that version without its size, and the bytes.
     /// They end with an error unless they are complete, and have the `size` if it is given.
-    ///
-    /// # Errors
-    /// The server refuses, or its answer has no recognizable end.
+    /// Fails if the response has no recognizable end.
     pub async fn read_at_once(
         &self,
         key: &str,

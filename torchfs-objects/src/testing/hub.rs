@@ -50,7 +50,6 @@ impl MockHub {
     }
 
     /// Where the Hub and the web server listen.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.hub.address()
     }
@@ -66,25 +65,21 @@ impl MockHub {
     }
 
     /// The URL of the repository.
-    #[must_use]
     pub fn url(&self) -> ObjectUrl {
         ObjectUrl::parse(&format!("hf://{REPOSITORY}")).expect("valid")
     }
 
     /// The URL at which the web server has the newest content of a file.
-    #[must_use]
     pub fn web_url(&self, path: &str) -> String {
         format!("http://{}/files/{}", self.address(), encode_path(path))
     }
 
     /// Endpoint and token for a child process. `address` is that of the Hub or of a proxy.
-    #[must_use]
     pub fn variables(&self, address: SocketAddr) -> Vec<(String, String)> {
         vec![("HF_ENDPOINT".into(), format!("http://{address}")), ("HF_TOKEN".into(), TOKEN.into())]
     }
 
     /// Access with only [these variables](Self::variables).
-    #[must_use]
     pub fn access(&self, address: SocketAddr) -> Access {
         Access { environment: self.variables(address).into_iter().collect(), ..Access::default() }
     }

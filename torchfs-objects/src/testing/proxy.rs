@@ -70,7 +70,6 @@ impl TestProxy {
     }
 
     /// Where the proxy listens.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -91,7 +90,6 @@ impl TestProxy {
     }
 
     /// All requests as `METHOD /path?query`, in the order of their arrival. Hedges depend on timing, and are left out.
-    #[must_use]
     pub fn requests(&self) -> Vec<String> {
         self.state.lock().requests.clone()
     }
@@ -102,7 +100,6 @@ impl TestProxy {
     }
 
     /// The number of connections that clients have made.
-    #[must_use]
     pub fn connections(&self) -> usize {
         self.state.lock().connections
     }

@@ -62,20 +62,17 @@ impl TestServer {
     }
 
     /// Where the server listens.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// The URL of `bucket/key`, with `s3://` or `az://`.
-    #[must_use]
     pub fn url(&self, path: &str) -> ObjectUrl {
         let scheme = if self.program == ServerProgram::Azurite { "az" } else { "s3" };
         ObjectUrl::parse(&format!("{scheme}://{path}")).expect("a valid URL")
     }
 
     /// Endpoint and keys for a child process. `address` is that of the server or of a proxy.
-    #[must_use]
     pub fn variables(&self, address: SocketAddr) -> Vec<(String, String)> {
         if self.program == ServerProgram::Azurite {
             let text = format!("AccountName={ACCOUNT};AccountKey={SECRET};BlobEndpoint=http://{address}/{ACCOUNT}");
@@ -92,7 +89,6 @@ impl TestServer {
     }
 
     /// Access with only [these variables](Self::variables).
-    #[must_use]
     pub fn access(&self, address: SocketAddr) -> Access {
         Access { environment: self.variables(address).into_iter().collect(), ..Access::default() }
     }
@@ -109,9 +105,6 @@ impl TestServer {
     }
 
     /// Sends a signed request for a bucket. `suffix` is a path, a query or both. Returns the body of the answer.
-    ///
-    /// # Errors
-    /// The server refuses or does not answer.
     pub async fn send(&self, method: Method, bucket: &str, suffix: &str, body: Bytes) -> Result<Bytes> {
         Ok(self.send_with(method, bucket, suffix, HeaderMap::new(), body).await?.1)
     }

@@ -67,7 +67,6 @@ struct PassHashes {
 
 impl ReadPasses {
     /// Precedes the request for a range.
-    #[must_use]
     pub fn begin(&self, object: u64, range: Range<u64>) -> PassRead {
         let mut passes = self.0.lock();
         let index = passes.iter().position(|(number, _)| *number == object);
@@ -90,7 +89,6 @@ impl ReadPasses {
     }
 
     /// Whether the latest read of an object has completed a pass that has verified all bytes which it has received.
-    #[must_use]
     pub fn is_verified(&self, object: u64) -> bool {
         self.0.lock().iter().any(|(number, pass)| *number == object && pass.is_verified.load(Relaxed))
     }

@@ -40,10 +40,7 @@ impl ContentVerifier {
         ContentVerifier { pending: covered.cloned().collect(), hasher: None, offset: read.start }
     }
 
-    /// Takes the next bytes.
-    ///
-    /// # Errors
-    /// `Corrupt` if they complete a range that has another checksum.
+    /// Takes the next bytes. Fails with `Corrupt` if they complete a range that has another checksum.
     pub async fn verify(mut self, bytes: Bytes) -> Result<Self> {
         if self.pending.is_empty() {
             return Ok(self);

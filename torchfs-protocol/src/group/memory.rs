@@ -37,13 +37,11 @@ struct MemoryNodeClient {
 
 impl MemoryGroup {
     /// Creates a group without nodes.
-    #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
 
     /// Returns the link of another client.
-    #[must_use]
     pub fn link(self: &Arc<Self>) -> Arc<dyn GroupLink> {
         Arc::new(MemoryLink { group: self.clone(), served: OnceLock::new(), received_bytes: Arc::default() })
     }

@@ -145,9 +145,6 @@ pub trait GroupLink: Debug + Send + Sync + 'static {
 
 impl GroupRequest {
     /// Checks the limits of a request, and that each read has its stripe. No service gets a request that fails here.
-    ///
-    /// # Errors
-    /// `TooLarge` or `InvalidInput`.
     pub fn check(&self) -> Result<()> {
         let count = self.reads.len().max(self.stripes.len());
         if count > GROUP_READS_MAX {
@@ -172,10 +169,7 @@ impl GroupRequest {
     }
 }
 
-/// Checks the name of a group: 1 to 64 letters, digits, `.`, `_` and `-`.
-///
-/// # Errors
-/// `InvalidInput` that describes the form.
+/// Checks the name of a group: 1 to 64 letters, digits, `.`, `_` and `-`. The error describes the valid form.
 pub fn check_group_name(name: &str) -> Result<()> {
     let is_permitted = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_permitted) {

@@ -14,7 +14,6 @@ const LANES_BYTES: RangeInclusive<usize> = 4 * HASH_CHUNK_BYTES..=16 * HASH_CHUN
 const ROW_BYTES: usize = 24;
 
 /// The first 16 bytes of BLAKE3 of a file with zeros after it. It is valid only together with the file's length.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileHash(pub [u8; 16]);
 
@@ -22,7 +21,6 @@ impl FileHash {
     /// Only files of these sizes have one.
     pub const FILE_BYTES: RangeInclusive<u64> = 1024..=PACK_BYTES_MAX;
 
-    #[must_use]
     pub fn of(content: &[u8]) -> FileHash {
         let (whole, rest) = content.split_at(content.len() - content.len() % LANES_BYTES.end());
         let (mut hasher, mut padded) = (blake3::Hasher::new(), [0; *LANES_BYTES.end()]);
@@ -35,14 +33,12 @@ impl FileHash {
     }
 
     /// Tables have the default for a file without a hash.
-    #[must_use]
     pub fn if_known(self) -> Option<FileHash> {
         (self != FileHash::default()).then_some(self)
     }
 }
 
 /// The hashes of the small files in one stripe, sorted by their offsets. Any bytes are a table, which may find nothing.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileHashes(Bytes);
 
@@ -54,7 +50,6 @@ impl FileHashes {
     pub const STRIPE_BYTES_MIN: u32 = 1 << 20;
 
     /// Hashes contents, which are sorted by their offsets.
-    #[must_use]
     pub fn of(contents: &[(u32, Bytes)]) -> FileHashes {
         let suited = contents.iter().filter(|(_, content)| FileHash::FILE_BYTES.contains(&(content.len() as u64)));
         let mut rows = Vec::new();
@@ -65,13 +60,11 @@ impl FileHashes {
         FileHashes(rows.into())
     }
 
-    #[must_use]
     pub fn files(&self) -> usize {
         self.0.len().div_ceil(ROW_BYTES)
     }
 
     /// The hash of exactly this range of the stripe.
-    #[must_use]
     pub fn find(&self, range: Range<u32>) -> Option<FileHash> {
         let (rows, key) = (self.0.as_chunks::<ROW_BYTES>().0, key_of(range));
         let row = &rows[rows.binary_search_by(|row| row[..key.len()].cmp(&key)).ok()?];

@@ -36,7 +36,6 @@ pub struct PageDigests {
 impl PageDigests {
     /// `None` for a small shard.
     #[cfg(feature = "page-hashes")]
-    #[must_use]
     pub fn of(shard: &[u8]) -> Option<PageDigests> {
         if shard.len() < PAGED_SHARD_BYTES_MIN {
             return None;
@@ -54,12 +53,11 @@ impl PageDigests {
 
     /// The stable interface of BLAKE3 takes three times as long for pages as for a shard. So the node hashes them.
     #[cfg(not(feature = "page-hashes"))]
-    #[must_use]
     pub fn of(_shard: &[u8]) -> Option<PageDigests> {
         None
     }
 
-    #[must_use]
+    /// Takes the encoded entries of all pages, and computes their checksum.
     pub fn from_entries(entries: Vec<u8>) -> PageDigests {
         PageDigests { checksum: crc32c::crc32c(&entries), entries: entries.into() }
     }
@@ -70,19 +68,16 @@ impl PageDigests {
     }
 
     /// As [`block_hashes`](super::block_hashes).
-    #[must_use]
     pub fn block_hashes(&self) -> Vec<u8> {
         self.blocks().flat_map(|block| merge(&Vec::from_iter(block.iter().map(hash_in)))).collect()
     }
 
     /// As [`ShardHash::of`].
-    #[must_use]
     pub fn shard_hash(&self) -> Option<ShardHash> {
         ShardHash::of_block_hashes(&self.block_hashes())
     }
 
     /// As [`block_checksums`](crate::checksum::block_checksums), for the shard of this length.
-    #[must_use]
     pub fn block_checksums(&self, shard_bytes: usize) -> Vec<u32> {
         let mut rest = shard_bytes;
         let mut append = |before: u32, entry: &PageEntry| {
@@ -97,9 +92,7 @@ impl PageDigests {
     }
 
     /// Checks each page against its checksum. Nothing shows that the hashes are those of the pages.
-    ///
-    /// # Errors
-    /// `Corrupt`, naming the first page that does not match.
+    /// Fails with `Corrupt`, naming the first page that does not match.
     pub fn verify(&self, shard: &[u8]) -> Result<()> {
         let corrupt = |message: String| Err(Error::new(ErrorKind::Corrupt, message));
         if shard.len() < PAGED_SHARD_BYTES_MIN
@@ -137,7 +130,6 @@ fn shifted_by_page(checksum: u32) -> u32 {
 }
 
 /// Returns the chaining value of a subtree from those of all its pages, or of all its blocks.
-#[must_use]
 pub fn merge(values: &[ChainingValue]) -> ChainingValue {
     if let [value] = values {
         return *value;

@@ -13,9 +13,8 @@ use {super::HASH_BYTES, super::subtree, crate::settings::BLOCK_BYTES};
 
 impl ShardHash {
     /// Verifies whole chunks of a shard of `shard_bytes` bytes. They begin at `offset`.
-    ///
-    /// # Errors
-    /// [`Corrupt`](crate::ErrorKind::Corrupt) if the chunks or the proof do not belong to the shard with this hash.
+    /// Fails with [`Corrupt`](crate::ErrorKind::Corrupt) if the chunks or the proof do not belong to the shard with
+    /// this hash.
     pub fn verify_chunks(&self, shard_bytes: usize, offset: usize, chunks: &[u8], proof: &[u8]) -> Result<()> {
         match root_of_chunks(shard_bytes, offset, chunks, proof) {
             Some(hash) if hash == *self => Ok(()),

@@ -13,22 +13,17 @@ const PURPOSE: &[u8] = b"torchfs read key";
 
 /// A capability that permits reads of one shard. The hash does not follow from it, so a key that is overheard permits
 /// no commit.
-#[doc(hidden)]
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ReadKey([u8; HASH_BYTES]);
 
 impl ReadKey {
     /// Derives the key of the shard with this hash.
-    #[must_use]
     pub fn of(shard: ShardId, hash: &ShardHash) -> Self {
         let mut hasher = blake3::Hasher::new_keyed(&hash.0);
         ReadKey(hasher.update(PURPOSE).update(&shard.stripe.0.to_le_bytes()).update(&[shard.index]).finalize().into())
     }
 
-    /// Checks that this is the key of the shard with this hash.
-    ///
-    /// # Errors
-    /// `PermissionDenied` for any other key.
+    /// Checks that this is the key of the shard with this hash. Fails with `PermissionDenied` for any other key.
     pub fn check(&self, shard: ShardId, hash: &ShardHash) -> Result<()> {
         // `blake3::Hash` is compared in constant time.
         if blake3::Hash::from_bytes(self.0) == blake3::Hash::from_bytes(ReadKey::of(shard, hash).0) {

@@ -23,13 +23,11 @@ pub struct Stripe {
 
 impl Stripe {
     /// Returns the id of a shard.
-    #[must_use]
     pub fn shard(&self, index: usize) -> ShardId {
         ShardId { stripe: self.id, index: index as u8 }
     }
 
     /// Returns the hash of a shard, if it is known.
-    #[must_use]
     pub fn hash(&self, index: usize) -> Option<ShardHash> {
         self.hashes.get(index).copied().flatten()
     }
@@ -45,7 +43,6 @@ impl Stripe {
 
     /// Whether two records of a stripe describe the same content. Shards may have moved since, and one record may have
     /// hashes that the other lacks.
-    #[must_use]
     pub fn has_content_of(&self, other: &Stripe) -> bool {
         let is_same = |index: usize| match (self.hash(index), other.hash(index)) {
             (Some(hash), Some(other)) => hash == other,
@@ -62,7 +59,6 @@ impl Stripe {
 
     /// Whether the stripe was stored with less redundancy than its erasure code requires: a shard is missing, or two are on
     /// one node.
-    #[must_use]
     pub fn is_under_spread(&self) -> bool {
         let mut nodes: Vec<NodeId> = self.nodes.iter().flatten().copied().collect();
         let stored = nodes.len();

@@ -2,6 +2,8 @@
 //!
 //! Their clients cannot delete shards, so metadata does that for them. It also limits what each token holds.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::types::Allocation;
 use crate::ids::{NodeId, StripeId};
 use crate::layout::Profile;
@@ -9,11 +11,9 @@ use crate::security::TokenId;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of stripes in an [`AllocationOp`].
-#[doc(hidden)]
 pub const ALLOCATION_OP_STRIPES_MAX: usize = 256;
 
 /// Each answers `Done`. The encoding depends on the order of the variants, so append new ones.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllocationOp {
     /// The leader hands out stripes, each with all nodes that may get its shards. Fails as a quota does if the token
@@ -29,7 +29,6 @@ pub enum AllocationOp {
 }
 
 /// Why a client releases a stripe.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseCause {
     /// No shard was sent.

@@ -14,20 +14,16 @@ use std::fmt;
 use std::net::IpAddr;
 
 /// Number of inode numbers in one [reservation](super::DeferredOp::ReserveInodes).
-#[doc(hidden)]
 pub const RESERVED_INODES: u64 = 4096;
 
 /// Maximum number of directories and reservations in one delegation. Directories with a reserved number do not count.
-#[doc(hidden)]
 pub const DELEGATION_PARTS_MAX: usize = 128;
 
 /// Maximum depth of a delegated directory. Each change in a sequence may walk to the root, and a command has a limited
 /// number of such steps.
-#[doc(hidden)]
 pub const DELEGATED_DEPTH_MAX: usize = 30;
 
 /// No file has this number. Watching clients see it change when the write-back setting of any directory changes.
-#[doc(hidden)]
 pub const WRITE_BACK_INODE: InodeId = InodeId(0);
 
 /// Names a delegation.
@@ -42,8 +38,6 @@ pub struct DelegationId {
 
 impl DelegationId {
     /// The id from which a new holder counts.
-    #[doc(hidden)]
-    #[must_use]
     pub fn first() -> Self {
         DelegationId { notice: InodeId(1 << 62 | rand::random::<u64>() >> 2), number: 0 }
     }
@@ -108,8 +102,6 @@ pub struct HolderIdentity {
 
 impl HolderIdentity {
     /// A holder of which only the machine is known.
-    #[doc(hidden)]
-    #[must_use]
     pub fn on_machine(host: String, addr: IpAddr) -> Self {
         HolderIdentity { host, addr, mountpoint: None, program: None }
     }
@@ -131,7 +123,6 @@ impl fmt::Display for DelegationHolder {
 
 impl MetaQuery {
     /// Whether the query reads names, so that it waits for delegations.
-    #[must_use]
     pub fn reads_names(&self) -> bool {
         matches!(self, MetaQuery::Lookup { .. } | MetaQuery::List { .. } | MetaQuery::Resolve { .. })
     }

@@ -25,7 +25,6 @@ pub enum ChangedObject {
 }
 
 /// Learns the changes of all clients, as a session's own cache does. It is called under the lock of that cache.
-#[doc(hidden)]
 pub trait ChangeObserver: std::fmt::Debug + Send + Sync {
     /// An object may have changed.
     fn changed(&self, object: &ChangedObject);
@@ -78,7 +77,6 @@ pub struct WatchAnswer {
 
 impl WatchAnswer {
     /// Removes the ids of clients other than `client`. Requests in the name of a client need only its id.
-    #[must_use]
     pub fn for_client(mut self, client: ClientId) -> Self {
         let unknown = RequestId { client: ClientId(0), sequence: 0 };
         for changed in self.changed.iter_mut().flatten().filter(|changed| changed.by.client != client) {
@@ -107,7 +105,6 @@ struct RecentChanges {
 
 impl ChangeFeed {
     /// Creates a feed for a state that contains all changes up to `last`.
-    #[must_use]
     pub fn new(last: u64) -> Self {
         let recent = RecentChanges { entries: VecDeque::new(), count: 0, complete_after: last, last };
         ChangeFeed { recent: Mutex::new(recent), last: watch::channel(last).0 }
@@ -139,13 +136,11 @@ impl ChangeFeed {
     }
 
     /// Returns the number of the last change.
-    #[must_use]
     pub fn last_change(&self) -> u64 {
         *self.last.borrow()
     }
 
     /// Whether the feed still has all changes after `seen`.
-    #[must_use]
     pub fn remembers(&self, seen: Option<u64>) -> bool {
         self.recent.lock().known(seen).is_some()
     }
@@ -162,13 +157,11 @@ impl ChangeFeed {
 
     /// Returns the number of the last change by `client` up to and including `number`. Returns a later number if the
     /// feed no longer has that change.
-    #[must_use]
     pub fn last_change_by(&self, client: ClientId, number: u64) -> u64 {
         self.last_change_of(|by| by == client, number)
     }
 
     /// As [`ChangeFeed::last_change_by`], for all other clients.
-    #[must_use]
     pub fn last_change_by_others(&self, client: ClientId, number: u64) -> u64 {
         self.last_change_of(|by| by != client, number)
     }
@@ -214,7 +207,6 @@ impl ChangeFeed {
     }
 
     /// Returns the changes after `seen`, or the first of them if there are many.
-    #[must_use]
     pub fn since(&self, seen: Option<u64>) -> WatchAnswer {
         let recent = self.recent.lock();
         let Some(seen) = recent.known(seen) else {

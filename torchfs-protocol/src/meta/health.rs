@@ -55,7 +55,6 @@ pub struct Redundancy {
 
 impl Redundancy {
     /// Computes the redundancy of a stripe. `is_good` tells which shards are usable, and `is_up` which nodes are up.
-    #[must_use]
     pub fn of(stripe: &Stripe, is_good: impl Fn(usize) -> bool, is_up: impl Fn(NodeId) -> bool) -> Self {
         let stored = stripe.shape.stored_shards().count();
         let needed = stored.saturating_sub(stripe.shape.profile.parity.into());
@@ -84,7 +83,6 @@ impl Redundancy {
     }
 
     /// Whether the content of a stripe would be lost without one of its shards, even with every node up.
-    #[must_use]
     pub fn is_lost_without(stripe: &Stripe, shard: usize, is_good: impl Fn(usize) -> bool) -> bool {
         let without = Redundancy::of(stripe, |index| index != shard && is_good(index), |_| true);
         without.condition == StripeCondition::Lost
@@ -104,7 +102,6 @@ pub struct StorageHealth {
 
 impl StorageHealth {
     /// The health of a cluster whose stripes are all whole and have at least this much parity.
-    #[must_use]
     pub fn whole(parity: u8) -> Self {
         StorageHealth { unavailable_stripes: 0, lost_stripes: 0, failures_tolerated: parity.into() }
     }
@@ -149,7 +146,6 @@ pub struct Health {
 
 impl Health {
     /// Number of further metadata nodes that may fail with a quorum left.
-    #[must_use]
     pub fn meta_failures_tolerated(&self) -> u32 {
         let votes = |state: &str| state == "leader" || state == "follower";
         let voting = self.status.metas.iter().filter(|meta| votes(&meta.state)).count();

@@ -37,7 +37,6 @@ pub struct HookedMeta(Arc<dyn MetaHooks>);
 
 impl HookedMeta {
     /// Creates the store. The test keeps a clone of `hooks` to control them.
-    #[must_use]
     pub fn new(hooks: Arc<dyn MetaHooks>) -> Arc<Self> {
         Arc::new(HookedMeta(hooks))
     }

@@ -131,7 +131,6 @@ impl LeaseTable {
 
 impl Leases {
     /// Creates an empty table for leases of this length.
-    #[must_use]
     pub fn new(length: Duration) -> Self {
         Leases { length, state: Mutex::default(), moved: watch::channel(()).0 }
     }
@@ -159,7 +158,6 @@ impl Leases {
     }
 
     /// [`Leases::watch`] for a client of this owner.
-    #[doc(hidden)]
     pub async fn watch_as(
         &self,
         owner: ShareOwner,
@@ -188,8 +186,6 @@ impl Leases {
     }
 
     /// The number of clients with a lease.
-    #[doc(hidden)]
-    #[must_use]
     pub fn count(&self) -> usize {
         let now = Instant::now();
         self.state.lock().holders.values().filter(|holder| holder.until > now).count()

@@ -53,7 +53,6 @@ pub struct FileLock {
 
 impl FileLock {
     /// Removes the id of the lock's client, unless that is `client`. Requests in the name of a client need only its id.
-    #[must_use]
     pub fn for_client(mut self, client: ClientId) -> Self {
         if self.owner.client != client {
             self.owner.client = ClientId(0);
@@ -91,7 +90,6 @@ pub struct FileLocks {
 
 impl FileLock {
     /// Whether the two locks share a byte.
-    #[must_use]
     pub fn overlaps(&self, other: &FileLock) -> bool {
         self.start <= other.end && other.start <= self.end
     }
@@ -111,10 +109,8 @@ impl FileLock {
 
 impl FileLocks {
     /// Executes a request. Returns the conflicting lock, or `None` if the request succeeded.
-    ///
-    /// # Errors
-    /// `InvalidInput` for an impossible range, `TooLarge` if the file has too many locks, `LockLost`. On error nothing
-    /// has changed.
+    /// Fails with `InvalidInput` for an impossible range, `TooLarge` if the file has too many locks, or `LockLost`.
+    /// Nothing changes then.
     pub fn apply(&mut self, action: LockAction, lock: FileLock) -> Result<Option<FileLock>> {
         lock.check()?;
         if action == LockAction::Close {
@@ -150,15 +146,11 @@ impl FileLocks {
     }
 
     /// Returns a conflicting lock of another owner.
-    #[must_use]
     pub fn conflict(&self, lock: &FileLock) -> Option<FileLock> {
         self.held.iter().find(|held| held.conflicts(lock)).copied()
     }
 
     /// Refuses a client that has lost a lock of this file.
-    ///
-    /// # Errors
-    /// `LockLost`.
     pub fn check_client(&self, client: ClientId) -> Result<()> {
         if self.lost.contains(&client) {
             let message = "a lock on this file was lost because metadata lost contact with this client: close the file";
@@ -168,7 +160,6 @@ impl FileLocks {
     }
 
     /// Whether a client has a lock or waits for one.
-    #[must_use]
     pub fn involves(&self, client: ClientId) -> bool {
         self.held.iter().chain(&self.queue).any(|lock| lock.owner.client == client)
     }
@@ -204,9 +195,7 @@ impl FileLocks {
     }
 
     /// Clears the range for its owner and sets `new` there. Ignores the locks of other owners.
-    ///
-    /// # Errors
-    /// `TooLarge` if the file would have too many ranges.
+    /// Fails with `TooLarge` if the file would have too many ranges.
     pub fn replace(&mut self, range: &FileLock, new: Option<FileLock>) -> Result<()> {
         let mut held = Vec::with_capacity(self.held.len() + 2);
         let mut new = new;

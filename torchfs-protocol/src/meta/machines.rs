@@ -5,15 +5,15 @@ use crate::layout::Profile;
 use serde::{Deserialize, Serialize};
 
 /// Storage nodes that share an address, a host name or a `host=` label.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageMachine {
+    /// The name by which reports refer to the machine.
     pub name: String,
+    /// Its storage nodes.
     pub nodes: Vec<NodeId>,
 }
 
 /// How many machines may fail, whichever they are. Nodes that are down count as failed already.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineHealth {
     /// The machines of all storage nodes.
@@ -29,7 +29,6 @@ pub struct MachineHealth {
 }
 
 /// How the stripes of files are spread over machines.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StripeSpread {
     /// The machine failures that the weakest readable stripe survives. `None` without stripes, and from release 0.4 also if

@@ -2,6 +2,8 @@
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::moves::StripeFate;
 use super::tolerance::{ToleranceChange, ToleranceReport, ToleranceTable};
 use super::types::Timestamp;
@@ -22,7 +24,6 @@ pub const FOR_RECODING: NodeId = NodeId(u32::MAX);
 const CONFIRMING_TRANSFER: u64 = 0x434f_4e46;
 
 /// The id of a backup that counts only once its client has requested the empty part at its end.
-#[must_use]
 pub fn confirming_transfer(random: u32) -> u64 {
     CONFIRMING_TRANSFER << 32 | u64::from(random)
 }
@@ -40,20 +41,17 @@ pub const REPAIR_BYTES_PER_SECOND: u64 = 100 << 20;
 pub const REPAIR_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// The space of a storage node that only compaction may use. It must write before it can free anything.
-#[must_use]
 pub fn reserve_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 16).min(256 << 20)
 }
 
 /// Whether a storage node has no space for a shard of the largest size, beside its reserve.
-#[must_use]
 pub fn is_node_full(capacity_bytes: u64, used_bytes: u64) -> bool {
     capacity_bytes.saturating_sub(used_bytes) < crate::settings::SHARD_BYTES_MAX as u64 + reserve_bytes(capacity_bytes)
 }
 
 /// What a stripe takes beyond the share of its live bytes in a full one. 0 unless that is worth a move: the stripe is
 /// short enough to take a tenth more, or a fifth of its content is deleted.
-#[must_use]
 pub fn wasted_bytes(shape: &StripeShape, live_bytes: u64) -> u64 {
     let stored: u64 = shape.stored_shards().map(|index| shape.shard_len(index) as u64).sum();
     let in_full = |bytes: u64| bytes * shape.profile.shards() as u64 / u64::from(shape.profile.data);
@@ -251,7 +249,6 @@ pub struct StripeLayout {
 }
 
 impl StripeLayout {
-    #[must_use]
     pub fn of(stripe: &Stripe) -> Self {
         let mut nodes: Vec<NodeId> = stripe.nodes.iter().flatten().copied().collect();
         nodes.sort_unstable();
@@ -292,7 +289,6 @@ pub struct ClusterOverview {
 
 impl ClusterOverview {
     /// Whether compaction would free a hundredth of the used space.
-    #[must_use]
     pub fn is_worth_compacting(&self, used_bytes: u64) -> bool {
         !self.is_counting && self.compactable_bytes > used_bytes / 100
     }
@@ -340,7 +336,6 @@ pub struct PeerUsage {
 
 impl PeerUsage {
     /// Without traffic.
-    #[must_use]
     pub fn of(credentials: Option<&TlsCredentials>) -> Self {
         let certificate = credentials.map(|own| {
             let expires = Timestamp { seconds: own.expiry_seconds() as i64, nanos: 0 };

@@ -15,18 +15,15 @@ mod feed;
 mod format_level;
 mod health;
 #[cfg(any(test, feature = "test-util"))]
-#[doc(hidden)]
 pub mod hooked;
 mod internal_op;
 mod leases;
 mod lock;
 mod machines;
-#[doc(hidden)]
 pub mod maintenance;
 mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
-#[doc(hidden)]
 pub mod moves;
 mod name;
 mod old_requests;
@@ -35,7 +32,6 @@ mod op_rules;
 mod open_files;
 mod origin;
 mod permissions;
-#[doc(hidden)]
 pub mod publish;
 mod query;
 mod quota;
@@ -56,25 +52,22 @@ mod session_snapshots;
 mod session_storage;
 mod snapshot;
 mod subdirectory;
-#[doc(hidden)]
 pub mod tolerance;
 mod types;
 mod uncommitted_stripes;
 mod verdict;
 mod versions;
 
-#[doc(hidden)]
 pub use allocation_op::{ALLOCATION_OP_STRIPES_MAX, AllocationOp, ReleaseCause};
 pub(crate) use appended::Appended;
 pub use appended::Unused;
 pub use deferred_op::DeferredOp;
-#[doc(hidden)]
-pub use delegation::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, RESERVED_INODES, WRITE_BACK_INODE};
-pub use delegation::{DelegationHolder, DelegationId, HolderIdentity, SequenceStep, WriteBackSetting};
+pub use delegation::{
+    DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DelegationHolder, DelegationId, HolderIdentity, RESERVED_INODES,
+    SequenceStep, WRITE_BACK_INODE, WriteBackSetting,
+};
 pub use feature_op::FeatureOp;
-#[doc(hidden)]
-pub use feed::ChangeObserver;
-pub use feed::{ChangeFeed, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
+pub use feed::{ChangeFeed, ChangeObserver, ChangedObject, LeaseRequest, RequestChanges, Watch, WatchAnswer};
 pub use format_level::{FORMAT_LEVEL, FORMAT_LEVEL_14, FORMAT_LEVEL_MIN};
 pub use health::{
     Health, MetaHealth, NodeShard, Redundancy, STRIPE_CONDITIONS_MAX, StorageHealth, StripeCondition, StripeUsage,
@@ -82,7 +75,6 @@ pub use health::{
 pub use internal_op::InternalOp;
 pub use leases::Leases;
 pub use lock::{FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner};
-#[doc(hidden)]
 pub use machines::{MachineHealth, StorageMachine, StripeSpread};
 pub use members::{BACKUP_HOLD, BackupPart, MembersReply, MembersRequest, MetaMember, RestoredBackup};
 pub use name::{Name, XattrName};
@@ -91,32 +83,25 @@ pub use op_rules::OpRules;
 pub use open_files::{OPEN_FILES_REPORT_MAX, OpenFilesReport};
 pub use origin::{OriginId, OriginObject, OriginObjectId, OriginRecord, OriginTotals};
 pub use query::{FeatureAnswer, FeatureQuery, InodeXattrs, MetaQuery, ORIGIN_OBJECTS_MAX, QueryReply};
-#[doc(hidden)]
 pub use quota::{
-    LimitRoom, QuotaExcess, QuotaRoom, StorageRoom, TOTALS_MAX, TreeTotals, WriteRoom, quota_exceeded,
-    with_quota_detail,
+    LimitRoom, Quota, QuotaExcess, QuotaRoom, QuotaUsage, SnapshotUsage, StorageRoom, TOTALS_MAX, TreeTotals,
+    WriteRoom, quota_exceeded, with_quota_detail,
 };
-pub use quota::{Quota, QuotaUsage, SnapshotUsage};
-#[doc(hidden)]
 pub use recall_waits::RecallWaits;
-#[doc(hidden)]
 pub use receipt::Receipt;
 pub use repair::{RepairStatus, ShardMove};
 pub use request::{Command, MetaRequest, MetaResponse};
 pub(crate) use request_encoding::TaggedRequest;
-#[doc(hidden)]
 pub use request_numbers::{ClientIdentity, EarlierOutcome, SentOp};
 pub(crate) use response_encoding::DetailedError;
 pub use response_encoding::StoredOutcome;
 pub use session::MetaSession;
-#[doc(hidden)]
 pub use session_layer::SessionLayer;
-#[doc(hidden)]
 pub use snapshot::{
     BuildStep, ContentHash, FROZEN_HASHES_MAX, FROZEN_VERSION, FrozenPart, SNAPSHOT_DETAILS_MAX, SnapshotAnswer,
-    SnapshotDetails, SnapshotIndex, SnapshotOp, SnapshotQuery, check_snapshot_message, snapshot_name,
+    SnapshotDetails, SnapshotIndex, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState, SnapshotTotals,
+    check_snapshot_message, snapshot_name,
 };
-pub use snapshot::{SnapshotInfo, SnapshotState, SnapshotTotals};
 pub use subdirectory::Subdirectory;
 pub use types::{
     Allocate, Allocation, Attr, AttrChange, ClusterMap, Content, ContentChange, DirEntry, FileKind, FsStat, Heartbeat,
@@ -124,7 +109,6 @@ pub use types::{
     SetTime, Status, StoreStatus, Timestamp, taken_over,
 };
 pub use uncommitted_stripes::UncommittedStripes;
-#[doc(hidden)]
 pub use verdict::{VerdictFacts, WRITING_NODES_MIN, loads_without_room};
 pub use versions::{
     DROPPED_AGE, FileVersion, RETENTION_DEFAULT, RETENTION_MAX, RetainedTotals, VERSIONS_DROPPED_MAX, VERSIONS_MAX,
@@ -161,18 +145,13 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     async fn query(&self, query: MetaQuery) -> Result<QueryReply>;
 
     /// Allocates stripe ids, with nodes to write the stripes to.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NoSpace`] when the nodes that are up are full,
-    /// [`ErrorKind::Unavailable`] when no node is up.
+    /// Fails with [`ErrorKind::NoSpace`] when the nodes that are up are full, and [`ErrorKind::Unavailable`] when no
+    /// node is up.
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>>;
 
     /// Processes the report of a storage node. The answer names shards to delete.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`] for a node that never registered.
-    /// [`ErrorKind::Exists`] for a node that has since registered at another address: see
-    /// [`taken_over`].
+    /// Fails with [`ErrorKind::NotFound`] for a node that never registered. It also fails with [`ErrorKind::Exists`]
+    /// for a node that has since registered at another address: see [`taken_over`].
     async fn heartbeat(&self, beat: Heartbeat) -> Result<HeartbeatReply>;
 
     /// Waits for changes after those that the client has seen, for at most [`WATCH_WAIT`](crate::settings::WATCH_WAIT).
@@ -193,7 +172,6 @@ pub trait MetaStore: Debug + Send + Sync + 'static {
     }
 
     /// The token with which requests are sent from now on. Answers that another token has got are invalid for it.
-    #[doc(hidden)]
     fn token(&self) -> Option<TokenId> {
         None
     }

@@ -1,5 +1,7 @@
 //! Content that moves to another stripe: when that is safe, and how readers of its old location find it.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::health::{Redundancy, StripeCondition};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, StripeId};
@@ -20,7 +22,6 @@ pub type SafetyCheck = fn(&StripeSafety, &StripeSafety) -> Result<()>;
 
 impl StripeSafety {
     /// The arguments are those of [`Redundancy::of`].
-    #[must_use]
     pub fn of(stripe: &Stripe, is_good: impl Fn(usize) -> bool, is_up: impl Fn(NodeId) -> bool) -> Self {
         StripeSafety {
             parity: stripe.shape.profile.parity,
@@ -30,18 +31,13 @@ impl StripeSafety {
     }
 
     /// Content may move to a readable stripe that survives as many failures, or all that its own code allows.
-    ///
-    /// # Errors
-    /// `Conflict` otherwise.
+    /// Fails with `Conflict` otherwise.
     pub fn check_move_to(&self, target: &StripeSafety) -> Result<()> {
         self.check_target(target, target.parity)
     }
 
     /// A separation cannot wait for nodes that are down. Like any write, it needs only a stripe that survives one failure,
-    /// and repair adds the other shards.
-    ///
-    /// # Errors
-    /// `Conflict` if the target survives no failure, and the source does.
+    /// and repair adds the other shards. Fails with `Conflict` if the target survives no failure, and the source does.
     pub fn check_separation_to(&self, target: &StripeSafety) -> Result<()> {
         self.check_target(target, target.parity.min(1))
     }
@@ -69,7 +65,6 @@ pub struct StripeForward {
 }
 
 impl StripeForward {
-    #[must_use]
     pub fn target_range(&self) -> Range<u32> {
         self.target_offset..self.target_offset.saturating_add(self.range.len() as u32)
     }

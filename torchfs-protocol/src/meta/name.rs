@@ -14,9 +14,6 @@ macro_rules! name {
 
         impl $name {
             /// Checks and creates a name.
-            ///
-            /// # Errors
-            /// [`ErrorKind::NameTooLong`] or [`ErrorKind::InvalidInput`].
             pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self> {
                 let bytes = bytes.into();
                 if bytes.len() > NAME_BYTES_MAX {
@@ -32,7 +29,6 @@ macro_rules! name {
             }
 
             /// Its bytes.
-            #[must_use]
             pub fn as_bytes(&self) -> &[u8] {
                 &self.0
             }

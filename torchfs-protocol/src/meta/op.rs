@@ -301,9 +301,6 @@ pub enum OpReply {
 }
 
 /// Checks that a cluster at the format level `active` can apply a change that needs the level `needed`.
-///
-/// # Errors
-/// `Unsupported`, with the advice to upgrade.
 pub fn check_format_level(needed: u32, active: u32) -> Result<()> {
     if needed <= active {
         return Ok(());
@@ -328,15 +325,11 @@ impl MetaOp {
     }
 
     /// The payload of [`FeatureOp::Publish`].
-    #[doc(hidden)]
-    #[must_use]
     pub fn publishing(&self) -> Option<&PublishOp> {
         if let Some(FeatureOp::Publish(op)) = self.feature() { Some(op) } else { None }
     }
 
-    /// # Errors
-    /// `InvalidInput` if a batch has too many operations.
-    #[doc(hidden)]
+    /// Fails with `InvalidInput` if a batch has too many operations.
     pub fn check_count(ops: &[MetaOp]) -> Result<()> {
         let (count, limit) = match ops.first().and_then(MetaOp::publishing) {
             Some(PublishOp::Transaction { expected, .. }) => (expected.len().max(ops.len() - 1), TRANSACTION_OPS_MAX),
@@ -425,7 +418,6 @@ impl MetaOp {
     }
 
     /// The names and inodes that the operation mentions. It changes only these and the inodes in its answer.
-    #[must_use]
     pub fn touches(&self) -> Vec<ChangedObject> {
         let named = |parent: &InodeId, name: &Name| {
             vec![ChangedObject::Inode(*parent), ChangedObject::Name(*parent, name.clone())]
@@ -491,14 +483,12 @@ impl From<DeferredOp> for MetaOp {
     }
 }
 
-#[doc(hidden)]
 impl From<FeatureOp> for MetaOp {
     fn from(op: FeatureOp) -> Self {
         MetaOp::Feature(Box::new(op))
     }
 }
 
-#[doc(hidden)]
 impl From<PublishOp> for MetaOp {
     fn from(op: PublishOp) -> Self {
         FeatureOp::Publish(op).into()
@@ -516,7 +506,6 @@ impl OpReply {
     }
 
     /// The inode that the answer describes.
-    #[must_use]
     pub fn attr(&self) -> Option<&Attr> {
         match self {
             OpReply::Attr(attr) | OpReply::Named { attr, .. } | OpReply::Renamed { moved: attr, .. } => Some(attr),
@@ -527,7 +516,6 @@ impl OpReply {
     }
 
     /// The inodes in the answer that the operation does not mention.
-    #[must_use]
     pub fn touches(&self) -> Vec<ChangedObject> {
         match self {
             OpReply::Attr(attr) | OpReply::Named { attr, .. } => vec![ChangedObject::Inode(attr.ino)],

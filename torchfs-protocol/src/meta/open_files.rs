@@ -18,7 +18,6 @@ pub struct OpenFilesReport {
 
 impl OpenFilesReport {
     /// Returns the reports to send; none if there is nothing to report.
-    #[must_use]
     pub fn split(files: &[InodeId], oldest_uncommitted: Option<StripeId>) -> Vec<OpenFilesReport> {
         if files.is_empty() && oldest_uncommitted.is_some() {
             return vec![OpenFilesReport { files: Vec::new(), oldest_uncommitted }];
@@ -28,9 +27,6 @@ impl OpenFilesReport {
     }
 
     /// Refuses a report that is too large.
-    ///
-    /// # Errors
-    /// [`ErrorKind::TooLarge`].
     pub fn check(&self) -> Result<()> {
         if self.files.len() > OPEN_FILES_REPORT_MAX {
             let message = format!(

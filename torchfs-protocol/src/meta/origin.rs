@@ -44,13 +44,11 @@ pub struct OriginRecord {
 
 impl OriginRecord {
     /// Creates a record.
-    #[must_use]
     pub fn new(url: impl Into<String>, options: impl Into<String>) -> Self {
         OriginRecord { url: url.into(), options: options.into() }
     }
 
     /// Its id, which is the same for equal records.
-    #[must_use]
     pub fn id(&self) -> OriginId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&(self.url.len() as u64).to_le_bytes());
@@ -61,9 +59,7 @@ impl OriginRecord {
     }
 
     /// Checks that metadata can store the record.
-    ///
-    /// # Errors
-    /// `InvalidInput` without a URL, `TooLarge` for more than 8 KiB of text.
+    /// Fails with `InvalidInput` without a URL, and `TooLarge` for more than 8 KiB of text.
     pub fn check(&self) -> Result<()> {
         if self.url.is_empty() {
             return Err(Error::new(ErrorKind::InvalidInput, "an origin needs a URL"));
@@ -78,13 +74,11 @@ pub struct OriginObjectId(pub u64);
 
 impl OriginObjectId {
     /// The object that the [stripe id of an extent](Extent::stripe) names; `None` for a stripe.
-    #[must_use]
     pub fn of(stripe: StripeId) -> Option<Self> {
         (stripe.0 & OBJECT_BIT != 0).then_some(OriginObjectId(stripe.0 & !OBJECT_BIT))
     }
 
     /// The stripe id in the extents of this object.
-    #[must_use]
     pub fn stripe(self) -> StripeId {
         StripeId(self.0 | OBJECT_BIT)
     }
@@ -110,19 +104,16 @@ pub struct OriginObject {
 
 impl OriginObject {
     /// A larger object is stored in parts, and its checksum is verified only with the last one.
-    #[doc(hidden)]
     pub const PART_BYTES: u64 = 16 << 20;
 
     /// Creates a record without entity tag, version and time.
-    #[must_use]
     pub fn new(origin: OriginId, key: impl Into<String>, size: u64) -> Self {
         OriginObject { origin, key: key.into(), size, etag: None, version: None, modified: None }
     }
 
     /// Checks that metadata can store the record.
-    ///
-    /// # Errors
-    /// `FileTooLarge` above 64 TiB, `TooLarge` for more than 8 KiB of text, `InvalidInput` for an impossible time.
+    /// Fails with `FileTooLarge` above 64 TiB, `TooLarge` for more than 8 KiB of text, and `InvalidInput` for an
+    /// impossible time.
     pub fn check(&self) -> Result<()> {
         if self.size > OBJECT_BYTES_MAX {
             let message = format!("an object of {} bytes; at most {OBJECT_BYTES_MAX} are possible", self.size);
@@ -134,7 +125,6 @@ impl OriginObject {
     }
 
     /// The content of a new file that consists of this [checked](OriginObject::check) object.
-    #[must_use]
     pub fn content(&self, id: OriginObjectId) -> ContentChange {
         let extent = |number| {
             let offset = number * EXTENT_BYTES;
@@ -144,8 +134,6 @@ impl OriginObject {
     }
 
     /// The change that replaces all bytes of a file with this time by those of the object.
-    #[doc(hidden)]
-    #[must_use]
     pub fn replacing_content(&self, id: OriginObjectId, mtime: Timestamp) -> ContentChange {
         ContentChange { mtime: SetTime::At(mtime), size_min: self.size, ..self.content(id) }
     }

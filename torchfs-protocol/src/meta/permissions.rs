@@ -8,13 +8,11 @@ const SEARCH: u32 = 0o1;
 
 impl UserCredentials {
     /// Whether the user may read the content of a file or list a directory.
-    #[must_use]
     pub fn may_read(&self, attr: &Attr) -> bool {
         self.has(attr, READ)
     }
 
     /// Whether the user may look up names in a directory.
-    #[must_use]
     pub fn may_search(&self, attr: &Attr) -> bool {
         self.has(attr, SEARCH)
     }

@@ -2,6 +2,8 @@
 //!
 //! The encoding depends on the order of variants and fields.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::feed::ChangedObject;
 use super::name::{Name, XattrName};
 use super::origin::OriginObject;
@@ -39,7 +41,6 @@ pub const RECEIPT_ATTRIBUTE: &str = "user.torchfs.published";
 pub const OLD_CONTENT_TIME: Duration = Duration::from_secs(60);
 
 /// Whether a name has a form that TorchFS generates for unfinished work, or that an earlier release did.
-#[must_use]
 pub fn is_staging_name(name: &[u8]) -> bool {
     let is_hex =
         |text: &[u8], digits| text.len() == digits && text.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
@@ -55,13 +56,11 @@ pub fn is_staging_name(name: &[u8]) -> bool {
 }
 
 /// Whether an extended attribute ends with the content of its file. `user.s3` is older than the prefix.
-#[must_use]
 pub fn is_content_attribute(name: &XattrName) -> bool {
     name.as_bytes().starts_with(CONTENT_ATTRIBUTE_PREFIX.as_bytes()) || name.as_bytes() == b"user.s3"
 }
 
 /// See [`DIGEST_ATTRIBUTE_PREFIX`].
-#[must_use]
 pub fn is_digest_attribute(name: &XattrName) -> bool {
     name.as_bytes().starts_with(DIGEST_ATTRIBUTE_PREFIX.as_bytes())
 }
@@ -172,8 +171,7 @@ impl PublishOp {
 }
 
 impl ExpectedEntry {
-    /// # Errors
-    /// `Exists` if something else has the name, and `NotFound` if nothing has it.
+    /// Fails with `Exists` if something else has the name, and `NotFound` if nothing has it.
     pub fn check(self, found: Option<&Attr>) -> Result<()> {
         match (self, found) {
             (ExpectedEntry::Nothing, Some(_)) => Err(Error::new(ErrorKind::Exists, "the name is taken")),
@@ -188,13 +186,11 @@ impl ExpectedEntry {
 
 impl PublicationReceipt {
     /// The value of its attribute.
-    #[must_use]
     pub fn encode(&self, published: &Attr) -> Vec<u8> {
         format!("1 {} {} {}", published.ino.0, published.version.0, self.label).into()
     }
 
     /// The published version and the label in a value.
-    #[must_use]
     pub fn decode(value: &[u8]) -> Option<(FileKey, &str)> {
         let mut fields = std::str::from_utf8(value).ok()?.strip_prefix("1 ")?.splitn(3, ' ');
         Some((FileKey::new(fields.next()?.parse().ok()?, fields.next()?.parse().ok()?), fields.next()?))
@@ -202,7 +198,6 @@ impl PublicationReceipt {
 }
 
 impl FailedSave {
-    #[must_use]
     pub fn new(error: &Error, until: Option<Timestamp>) -> Self {
         let cause = match error.kind() {
             ErrorKind::NoSpace if error.is_over_quota() => FailureCause::Quota,
@@ -213,13 +208,11 @@ impl FailedSave {
         FailedSave { cause, message: error.to_string(), until }
     }
 
-    #[must_use]
     pub fn counts_at(&self, now: Timestamp) -> bool {
         self.until.is_none_or(|until| now < until)
     }
 
     /// The error for another name of `file`. It has the errno of the save.
-    #[must_use]
     pub fn refusal(&self, file: &str) -> Error {
         let text =
             format!("what was last written to {file} is not stored; write it again, or remove it: {}", self.message);

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use std::ops::{AddAssign, Neg};
 
 /// Maximum number of directories in one query for totals, and of quotas in one answer.
-#[doc(hidden)]
 pub const TOTALS_MAX: usize = 4096;
 
 /// With less remaining quota than this, nothing is queued for write-back, because a queue cannot fail for a quota.
@@ -29,16 +28,12 @@ pub struct Quota {
 
 impl Quota {
     /// Creates a quota.
-    #[must_use]
     pub fn new(bytes: Option<u64>, files: Option<u64>) -> Self {
         Quota { bytes, files }
     }
 
     /// Checks a change, after which the directory has `totals`. A change that raises nothing always passes.
-    ///
-    /// # Errors
-    /// The limit that the change passes.
-    #[doc(hidden)]
+    /// The error is the limit that the change exceeds.
     pub fn check(self, totals: TreeTotals, change: TreeTotals) -> Result<(), QuotaExcess> {
         let check = |limit: Option<u64>, total: i128, change: i128, unit| match limit {
             Some(limit) if change > 0 && total > limit.into() => Err(QuotaExcess { limit, total, unit }),
@@ -50,7 +45,6 @@ impl Quota {
 }
 
 /// A limit that a change would pass.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaExcess {
     limit: u64,
@@ -60,7 +54,6 @@ pub struct QuotaExcess {
 
 impl QuotaExcess {
     /// The error for the quota of the directory at a path. Its text is stored with the answer.
-    #[must_use]
     pub fn error(self, path: &str) -> Error {
         let QuotaExcess { limit, total, unit } = self;
         quota_exceeded(&format!("{path} may have {limit} {unit}, and would have {total}"))
@@ -68,15 +61,11 @@ impl QuotaExcess {
 }
 
 /// The error that programs see as EDQUOT.
-#[doc(hidden)]
-#[must_use]
 pub fn quota_exceeded(cause: &str) -> Error {
     Error::new(ErrorKind::NoSpace, format!("{QUOTA_EXCEEDED}{cause}")).with_detail(Some(ErrorDetail::Quota))
 }
 
 /// Gives an error of [`quota_exceeded`] its detail back, after it was stored as a kind and a text.
-#[doc(hidden)]
-#[must_use]
 pub fn with_quota_detail(error: Error) -> Error {
     match error.to_string().strip_prefix(QUOTA_EXCEEDED) {
         Some(cause) if error.kind() == ErrorKind::NoSpace => quota_exceeded(cause),
@@ -116,8 +105,7 @@ pub struct SnapshotUsage {
 }
 
 impl SnapshotUsage {
-    #[doc(hidden)]
-    #[must_use]
+    /// Snapshots that use `bytes`, with their limit if they have one.
     pub fn new(bytes: u64, limit: Option<u64>) -> Self {
         SnapshotUsage { bytes, limit }
     }
@@ -125,8 +113,6 @@ impl SnapshotUsage {
 
 impl QuotaUsage {
     /// Describes a directory with these totals.
-    #[doc(hidden)]
-    #[must_use]
     pub fn new(ino: InodeId, path: Vec<u8>, quota: Quota, totals: TreeTotals) -> Self {
         let (bytes, files) = (TreeTotals::clamped(totals.allocated), TreeTotals::clamped(totals.inodes()));
         QuotaUsage { ino, path, quota, bytes, files, snapshots: None }
@@ -134,19 +120,20 @@ impl QuotaUsage {
 }
 
 /// One limit of a quota.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitRoom {
+    /// The limit, in bytes or files.
     pub limit: u64,
     /// What can still be added.
     pub free: u64,
 }
 
 /// Of the quotas on and above a directory, the limits with the least remaining quota.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRoom {
+    /// The tightest limit on bytes, if there is one.
     pub bytes: Option<LimitRoom>,
+    /// The tightest limit on files, if there is one.
     pub files: Option<LimitRoom>,
 }
 
@@ -162,7 +149,6 @@ impl QuotaRoom {
     }
 
     /// Whether enough quota remains for a queue of changes.
-    #[must_use]
     pub fn permits_queues(self) -> bool {
         self.bytes.is_none_or(|room| room.free >= QUEUE_ROOM_BYTES)
             && self.files.is_none_or(|room| room.free >= QUEUE_ROOM_FILES)
@@ -170,18 +156,18 @@ impl QuotaRoom {
 }
 
 /// What a writer may add.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRoom {
     /// The limit on bytes with the least remaining quota.
     pub quota: Option<LimitRoom>,
+    /// Whether the storage nodes have space.
     pub storage: StorageRoom,
 }
 
 /// Whether the storage nodes can take a stripe.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageRoom {
+    /// They can take many.
     #[default]
     Ample,
     /// They can, but only a few more.
@@ -193,18 +179,21 @@ pub enum StorageRoom {
 /// What is below a directory, without the directory itself; or a change of that.
 ///
 /// A file with several names counts in the directory with the lowest number of those that name it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TreeTotals {
+    /// Regular files.
     pub files: i128,
+    /// Directories at any depth.
     pub directories: i128,
     /// Symbolic links and special files.
     pub others: i128,
+    /// The sizes of all files, with their holes.
     pub bytes: i128,
     /// The bytes without holes.
     pub allocated: i128,
     /// Files with bytes that exist only at an origin.
     pub origin_files: i128,
+    /// The bytes that exist only at an origin.
     pub origin_bytes: i128,
     /// Names of files that have several.
     pub shared_names: i128,
@@ -212,7 +201,6 @@ pub struct TreeTotals {
 
 impl TreeTotals {
     /// The totals of one inode, of whose allocated bytes `origin_bytes` exist only at an origin.
-    #[must_use]
     pub fn of(attr: &Attr, origin_bytes: u64) -> Self {
         let none = TreeTotals::default();
         match attr.kind {
@@ -230,19 +218,16 @@ impl TreeTotals {
     }
 
     /// The totals of so many names of a file that has several.
-    #[must_use]
     pub fn of_shared_names(shared_names: i128) -> Self {
         TreeTotals { shared_names, ..TreeTotals::default() }
     }
 
     /// Files, directories and others.
-    #[must_use]
     pub fn inodes(self) -> i128 {
         self.files + self.directories + self.others
     }
 
     /// A total in 64 bits, which three large sparse files exceed.
-    #[must_use]
     pub fn clamped(total: i128) -> u64 {
         u64::try_from(total.max(0)).unwrap_or(u64::MAX)
     }

@@ -17,16 +17,13 @@ const CONTESTED_TIME: Duration = Duration::from_millis(50);
 
 /// The requests that delegations block.
 #[derive(Debug, Default)]
-#[doc(hidden)]
 pub struct RecallWaits {
     contested_until: Mutex<Option<Instant>>,
 }
 
 impl RecallWaits {
     /// Repeats `attempt` while a delegation blocks it, and calls `recall` after each such attempt.
-    ///
-    /// # Errors
-    /// The error of `recall`, or that of the last attempt.
+    /// Fails with the error of `recall`, or that of the last attempt.
     pub async fn repeat<T>(&self, attempt: impl Fn() -> Result<T>, recall: impl Fn() -> Result<()>) -> Result<T> {
         let deadline = Instant::now() + META_DEADLINE / 2;
         loop {
@@ -40,9 +37,7 @@ impl RecallWaits {
     }
 
     /// [`RecallWaits::repeat`] for an attempt that applies `request`.
-    ///
-    /// # Errors
-    /// Also `Conflict` for a blocked request for a delegation. If it waited, two holders could wait for each other.
+    /// A blocked request for a delegation fails with `Conflict`. If it waited, two holders could wait for each other.
     pub async fn apply<T>(
         &self,
         request: &MetaRequest,
@@ -63,7 +58,6 @@ impl RecallWaits {
     }
 
     /// Whether a request asks for a delegation.
-    #[must_use]
     pub fn delegates(request: &MetaRequest) -> bool {
         request.ops().iter().filter_map(MetaOp::deferred).any(|op| matches!(op, DeferredOp::Delegate { .. }))
     }

@@ -17,7 +17,6 @@ tokio::task_local! {
 pub(super) type CarriedReceipts = Vec<(usize, Arc<Receipt>)>;
 
 /// Metadata keeps the answers to its operations until it is dropped.
-#[doc(hidden)]
 pub struct Receipt {
     concerns: fn(&MetaOp) -> bool,
     record: Box<dyn Fn(SentOp) + Send + Sync>,

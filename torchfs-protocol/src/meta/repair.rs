@@ -16,13 +16,11 @@ pub struct ShardMove {
 
 impl ShardMove {
     /// The shard.
-    #[must_use]
     pub fn shard(&self) -> ShardId {
         self.stripe.shard(self.index.into())
     }
 
     /// The node that has the shard now, according to metadata.
-    #[must_use]
     pub fn from(&self) -> Option<NodeId> {
         self.stripe.nodes.get(usize::from(self.index)).copied().flatten()
     }

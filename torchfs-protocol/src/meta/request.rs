@@ -40,7 +40,6 @@ pub enum MetaResponse {
 
 impl MetaRequest {
     /// Gives all records of a stripe the hashes of its first one. Sessions send them once in a batch.
-    #[doc(hidden)]
     pub fn restore_repeated_hashes(&mut self) {
         let mut first = std::collections::BTreeMap::new();
         for stripe in self.ops_mut().iter_mut().filter_map(MetaOp::content_mut).flat_map(|change| &mut change.stripes) {
@@ -52,7 +51,6 @@ impl MetaRequest {
     }
 
     /// The operations in order.
-    #[must_use]
     pub fn ops(&self) -> &[MetaOp] {
         match self {
             MetaRequest::Single(op) => std::slice::from_ref(op),
@@ -68,7 +66,6 @@ impl MetaRequest {
     }
 
     /// Whether clients may propose it.
-    #[must_use]
     pub fn is_public(&self) -> bool {
         self.ops().iter().all(MetaOp::is_public)
     }
@@ -80,7 +77,6 @@ impl MetaRequest {
     }
 
     /// The names and inodes that it mentions; see [`MetaOp::touches`].
-    #[must_use]
     pub fn touches(&self) -> Vec<ChangedObject> {
         self.ops().iter().flat_map(MetaOp::touches).collect()
     }
@@ -89,7 +85,6 @@ impl MetaRequest {
 impl MetaResponse {
     /// Removes the ids of other clients from conflicting locks; see
     /// [`FileLock::for_client`](super::FileLock::for_client).
-    #[must_use]
     pub fn for_client(mut self, client: ClientId) -> Self {
         let replies = match &mut self {
             MetaResponse::Single(reply) => vec![reply],
@@ -113,15 +108,11 @@ impl MetaResponse {
     }
 
     /// The inodes in the answer that the operations do not mention.
-    #[must_use]
     pub fn touches(&self) -> Vec<ChangedObject> {
         self.outcomes().flatten().flat_map(OpReply::touches).collect()
     }
 
-    /// Returns the answer to a single operation.
-    ///
-    /// # Errors
-    /// `Protocol` if it is the answer to a batch.
+    /// Returns the answer to a single operation. Fails with `Protocol` if it is the answer to a batch.
     pub fn into_single(self) -> Result<OpReply> {
         match self {
             MetaResponse::Single(reply) => Ok(reply),
@@ -129,10 +120,7 @@ impl MetaResponse {
         }
     }
 
-    /// Returns the answers to a batch of `count` operations.
-    ///
-    /// # Errors
-    /// `Protocol` if it is anything else.
+    /// Returns the answers to a batch of `count` operations. Fails with `Protocol` if it is anything else.
     pub fn into_batch(self, count: usize) -> Result<Vec<Result<OpReply>>> {
         match self {
             MetaResponse::Batch(replies) if replies.len() == count => Ok(replies),

@@ -17,7 +17,6 @@ const GENERATION_SHIFT: u32 = 40;
 const FENCE_ROUNDS_MAX: u64 = 512;
 
 /// One process of a client.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// The same for all its processes.
@@ -28,14 +27,12 @@ pub struct ClientIdentity {
 
 impl ClientIdentity {
     /// The first process of a new client.
-    #[must_use]
     pub fn random() -> Self {
         ClientIdentity { client: ClientId::random(), generation: 0 }
     }
 }
 
 /// The place of an operation among the requests of its client.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentOp {
     /// The number of the request. It is never 0.
@@ -45,7 +42,6 @@ pub struct SentOp {
 }
 
 /// What became of an operation that an earlier process has sent.
-#[doc(hidden)]
 #[derive(Debug)]
 pub enum EarlierOutcome {
     /// It has succeeded.

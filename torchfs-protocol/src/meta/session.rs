@@ -132,20 +132,16 @@ fn remove_repeated_hashes(ops: &mut [MetaOp]) {
 
 impl MetaSession {
     /// Starts a session with a fresh client id.
-    #[must_use]
     pub fn new(store: Arc<dyn MetaStore>) -> Self {
         MetaSession::with_deadline(store, META_DEADLINE)
     }
 
     /// [`MetaSession::new`] over a store that may take up to `deadline` for a change.
-    #[must_use]
     pub fn with_deadline(store: Arc<dyn MetaStore>, deadline: Duration) -> Self {
         MetaSession::with_identity(store, deadline, ClientIdentity::random())
     }
 
     /// [`MetaSession::with_deadline`]. The changes of a later generation wait for [`MetaSession::fence`].
-    #[doc(hidden)]
-    #[must_use]
     pub fn with_identity(store: Arc<dyn MetaStore>, deadline: Duration, identity: ClientIdentity) -> Self {
         let (cache, numbers) = (Arc::new(MetaCache::new(store)), Arc::new(RequestNumbers::new(identity)));
         let (client, (program_watched, layer)) = (identity.client, Default::default());
@@ -165,14 +161,11 @@ impl MetaSession {
     }
 
     /// The stripes that this client has written and not committed.
-    #[must_use]
     pub fn uncommitted(&self) -> &UncommittedStripes {
         &self.uncommitted
     }
 
     /// The runtime on which the session has begun.
-    #[doc(hidden)]
-    #[must_use]
     pub fn home(&self) -> &HomeRuntime {
         &self.sender.home
     }
@@ -188,16 +181,12 @@ impl MetaSession {
     }
 
     /// The underlying store.
-    #[must_use]
     pub fn store(&self) -> &Arc<dyn MetaStore> {
         self.sender.cache.store()
     }
 
     /// Applies an operation under a new request id. Small operations that arrive while others are in flight are sent as
     /// a batch. Each of them succeeds or fails by itself.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn apply(&self, op: MetaOp) -> Result<OpReply> {
         self.apply_boxed(op).await
     }
@@ -221,26 +210,17 @@ impl MetaSession {
     }
 
     /// As [`MetaSession::apply`], for operations that answer with an inode.
-    ///
-    /// # Errors
-    /// The error of the operation; `Protocol` for another answer.
     pub async fn apply_for_attr(&self, op: MetaOp) -> Result<Attr> {
         let reply = self.apply(op).await?;
         expect_variant!(reply, OpReply::Attr(attr) | OpReply::Named { attr, .. } => attr)
     }
 
     /// As [`MetaSession::apply`], for operations that answer `Done`.
-    ///
-    /// # Errors
-    /// The error of the operation; `Protocol` for another answer.
     pub async fn apply_for_done(&self, op: MetaOp) -> Result<()> {
         expect_variant!(self.apply(op).await?, OpReply::Done => ())
     }
 
-    /// [`MetaRequest::Batch`].
-    ///
-    /// # Errors
-    /// The error of the whole batch. The answers contain the errors of the operations.
+    /// [`MetaRequest::Batch`]. Fails only if the whole batch does. The responses contain the errors of the operations.
     pub async fn batch(&self, ops: Vec<MetaOp>) -> Result<Vec<Result<OpReply>>> {
         self.sender.admit(&ops).await?;
         let commit_guard = self.uncommitted.begin_commit(&ops)?;
@@ -254,41 +234,26 @@ impl MetaSession {
     }
 
     /// [`MetaOp::Create`] without content.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn create(&self, parent: InodeId, name: Name, inode: NewInode, if_exists: IfExists) -> Result<Attr> {
         self.apply_for_attr(MetaOp::Create { parent, name, inode, if_exists, content: None }).await
     }
 
     /// [`MetaOp::Link`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn link(&self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
         self.apply_for_attr(MetaOp::Link { ino, parent, name }).await
     }
 
     /// [`MetaOp::Unlink`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn unlink(&self, parent: InodeId, name: Name) -> Result<Attr> {
         self.apply_for_attr(MetaOp::Unlink { parent, name }).await
     }
 
     /// [`MetaOp::Rmdir`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn rmdir(&self, parent: InodeId, name: Name) -> Result<()> {
         self.apply_for_attr(MetaOp::Rmdir { parent, name }).await.map(drop)
     }
 
     /// [`MetaOp::Rename`]: returns the moved inode, and the inode that had the new name before.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn rename(
         &self,
         from: (InodeId, Name),
@@ -300,15 +265,11 @@ impl MetaSession {
     }
 
     /// [`MetaOp::SetAttr`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn set_attr(&self, ino: InodeId, change: AttrChange) -> Result<Attr> {
         self.apply_for_attr(MetaOp::SetAttr { ino, change }).await
     }
 
     /// Answers a query, from memory if possible.
-    #[doc(hidden)]
     pub async fn query(&self, query: MetaQuery) -> Result<QueryReply> {
         match self.sender.layer().filter(|layer| !layer.is_empty()) {
             Some(layer) => self.home().bind(layer.query(query)).await,
@@ -317,65 +278,45 @@ impl MetaSession {
     }
 
     /// [`MetaOp::Commit`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn commit(&self, ino: InodeId, change: ContentChange) -> Result<Attr> {
         self.apply_for_attr(MetaOp::Commit { ino, change }).await
     }
 
     /// [`MetaOp::SetXattr`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn set_xattr(&self, ino: InodeId, name: XattrName, value: Vec<u8>, mode: XattrMode) -> Result<()> {
         self.apply_for_done(MetaOp::SetXattr { ino, name, value, mode }).await
     }
 
     /// [`MetaOp::RemoveXattr`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn remove_xattr(&self, ino: InodeId, name: XattrName) -> Result<()> {
         self.apply_for_done(MetaOp::RemoveXattr { ino, name }).await
     }
 
     /// [`MetaOp::SetProfile`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn set_profile(&self, ino: InodeId, profile: Option<Profile>) -> Result<()> {
         self.apply_for_done(MetaOp::SetProfile { ino, profile }).await
     }
 
     /// [`MetaOp::SetLock`]: returns the file's attributes and the conflicting lock. A client loses its locks if it does
     /// not call [`MetaSession::watch`] continually.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn set_lock(&self, ino: InodeId, action: LockAction, lock: FileLock) -> Result<(Attr, Option<FileLock>)> {
         let reply = self.apply(MetaOp::SetLock { ino, action, lock }).await?;
         expect_variant!(reply, OpReply::Lock { attr, conflict } => (attr, conflict))
     }
 
     /// The id of this client.
-    #[must_use]
     pub fn client(&self) -> ClientId {
         self.sender.client
     }
 
     /// [`MetaStore::watch`] for this client. Call it continually, each time with the `upto` of the previous answer. As
     /// long as that happens, the session answers repeated queries from memory, with the same results as the store.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn watch(&self, seen: Option<u64>) -> Result<WatchAnswer> {
         *self.sender.program_watched.lock() = Some(Instant::now());
         self.home().run(self.watch_in_background(seen, LeaseRequest::Lease)).await
     }
 
     /// [`MetaSession::watch`] for the client's own task. It asks for a lease only if that is the `wish`.
-    #[doc(hidden)]
     pub async fn watch_in_background(&self, seen: Option<u64>, wish: LeaseRequest) -> Result<WatchAnswer> {
         let changes = self.sender.cache.watch(Watch { client: self.sender.client, seen, wish }).await?;
         self.sender.layer().inspect(|layer| layer.watched(&changes));
@@ -383,8 +324,6 @@ impl MetaSession {
     }
 
     /// Whether the program calls [`MetaSession::watch`]. It may have to pass changes on before they are confirmed.
-    #[doc(hidden)]
-    #[must_use]
     pub fn program_watches(&self) -> bool {
         self.sender.program_watched.lock().is_some_and(|watched| watched.elapsed() < LEADER_SILENCE_MAX)
     }
@@ -409,20 +348,17 @@ impl MetaSession {
     }
 
     /// Limits the cached answers to `bytes`, and the listed files to as much again.
-    #[doc(hidden)]
     pub fn limit_cache(&self, bytes: usize) {
         self.sender.cache.set_limit(bytes);
     }
 
     /// Number of queries answered from memory.
-    #[must_use]
     pub fn remembered(&self) -> u64 {
         self.sender.cache.hits()
     }
 
     /// For how long no metadata leader has answered, if that is longer than an election. Queries about snapshots are
     /// then answered from memory. Only clients that [watch](MetaSession::watch) notice an outage.
-    #[must_use]
     pub fn outage(&self) -> Option<Duration> {
         self.sender.cache.outage()
     }
@@ -434,7 +370,6 @@ impl MetaSession {
     }
 
     /// Returns the result of [`MetaSession::lookup`] if it is cached. Sends no request.
-    #[must_use]
     pub fn remembered_entry(&self, parent: InodeId, name: &Name) -> Option<Attr> {
         match self.sender.layer().filter(|layer| !layer.is_empty()) {
             Some(layer) => layer.remembered_entry(parent, name),
@@ -443,68 +378,44 @@ impl MetaSession {
     }
 
     /// [`MetaQuery::Lookup`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn lookup(&self, parent: InodeId, name: Name) -> Result<Attr> {
         expect_variant!(self.query(MetaQuery::Lookup { parent, name }).await?, QueryReply::Attr(attr) => attr)
     }
 
     /// [`MetaQuery::Attr`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn attr(&self, ino: InodeId) -> Result<Attr> {
         expect_variant!(self.query(MetaQuery::Attr(ino)).await?, QueryReply::Attr(attr) => attr)
     }
 
     /// [`MetaQuery::Parent`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn parent(&self, ino: InodeId) -> Result<Attr> {
         expect_variant!(self.query(MetaQuery::Parent(ino)).await?, QueryReply::Attr(attr) => attr)
     }
 
     /// [`MetaQuery::Open`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn open(&self, ino: InodeId) -> Result<(Attr, Content)> {
         let answer = self.query(MetaQuery::Open(ino)).await?;
         expect_variant!(answer, QueryReply::Opened(attr, content) => (attr, content))
     }
 
     /// [`MetaQuery::List`] without extents.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn list(&self, ino: InodeId, after: Option<Name>, limit: u32) -> Result<Listing> {
         let query = MetaQuery::List { ino, after, limit, extents: false };
         expect_variant!(self.query(query).await?, QueryReply::Listing(listing) => listing)
     }
 
     /// [`MetaQuery::List`] with extents and stripes, which are all that is needed to read the files.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn list_with_extents(&self, ino: InodeId, after: Option<Name>, limit: u32) -> Result<Listing> {
         let query = MetaQuery::List { ino, after, limit, extents: true };
         expect_variant!(self.query(query).await?, QueryReply::Listing(listing) => listing)
     }
 
     /// [`MetaQuery::Resolve`] from the root. Follows a link at the end.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn resolve(&self, path: &[u8]) -> Result<Resolved> {
         self.resolve_from(InodeId::ROOT, path, true).await
     }
 
     /// [`MetaQuery::Resolve`] from the root. Returns a link at the end itself.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn resolve_no_follow(&self, path: &[u8]) -> Result<Resolved> {
         self.resolve_from(InodeId::ROOT, path, false).await
     }
@@ -515,122 +426,80 @@ impl MetaSession {
     }
 
     /// [`MetaQuery::ReadLink`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn read_link(&self, ino: InodeId) -> Result<Vec<u8>> {
         expect_variant!(self.query(MetaQuery::ReadLink(ino)).await?, QueryReply::Bytes(bytes) => bytes)
     }
 
     /// [`MetaQuery::Xattr`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn xattr(&self, ino: InodeId, name: XattrName) -> Result<Vec<u8>> {
         expect_variant!(self.query(MetaQuery::Xattr { ino, name }).await?, QueryReply::Bytes(bytes) => bytes)
     }
 
     /// [`MetaQuery::Xattrs`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn xattrs(&self, ino: InodeId) -> Result<Vec<XattrName>> {
         expect_variant!(self.query(MetaQuery::Xattrs(ino)).await?, QueryReply::Names(names) => names)
     }
 
     /// [`MetaQuery::Profile`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn profile(&self, ino: InodeId) -> Result<(Profile, bool)> {
         let answer = self.query(MetaQuery::Profile(ino)).await?;
         expect_variant!(answer, QueryReply::Profile(profile, own) => (profile, own))
     }
 
     /// [`MetaQuery::Versions`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn versions(&self, ino: InodeId, name: Option<Name>, after: Option<Name>) -> Result<VersionListing> {
         let answer = self.query(MetaQuery::Versions { ino, name, after }).await?;
         expect_variant!(answer, QueryReply::Versions(listing) => listing)
     }
 
     /// [`MetaQuery::Retention`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn retention(&self, ino: InodeId) -> Result<(Duration, bool)> {
         let answer = self.query(MetaQuery::Retention(ino)).await?;
         expect_variant!(answer, QueryReply::Retention(retention, own) => (retention, own))
     }
 
     /// [`MetaQuery::RetainedTotals`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn retained_totals(&self) -> Result<RetainedTotals> {
         let answer = self.query(MetaQuery::RetainedTotals).await?;
         expect_variant!(answer, QueryReply::RetainedTotals(totals) => totals)
     }
 
     /// [`MetaQuery::Lock`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn conflicting_lock(&self, ino: InodeId, lock: FileLock) -> Result<Option<FileLock>> {
         let answer = self.query(MetaQuery::Lock { ino, lock }).await?;
         expect_variant!(answer, QueryReply::Lock(conflict) => conflict)
     }
 
     /// [`FeatureQuery::FailedSave`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn failed_save(&self, file: InodeId) -> Result<Option<FailedSave>> {
         let answer = self.query_feature(FeatureQuery::FailedSave(file)).await?;
         expect_variant!(answer, FeatureAnswer::FailedSave(save) => save)
     }
 
     /// [`FeatureQuery::Successor`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn successor(&self, file: InodeId) -> Result<Option<InodeId>> {
         let answer = self.query_feature(FeatureQuery::Successor(file)).await?;
         expect_variant!(answer, FeatureAnswer::Successor(file) => file)
     }
 
     /// [`FeatureQuery::ScopeDirectories`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn scope_directories(&self) -> Result<Vec<InodeId>> {
         let answer = self.query_feature(FeatureQuery::ScopeDirectories).await?;
         expect_variant!(answer, FeatureAnswer::ScopeDirectories(directories) => directories)
     }
 
     /// [`FeatureQuery::TokenDescriptions`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn token_descriptions(&self) -> Result<BTreeMap<TokenId, TokenDescription>> {
         let answer = self.query_feature(FeatureQuery::TokenDescriptions).await?;
         expect_variant!(answer, FeatureAnswer::TokenDescriptions(all) => all.into_iter().collect())
     }
 
     /// [`MetaOp::Security`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn change_security(&self, op: SecurityOp) -> Result<()> {
         self.apply_for_done(MetaOp::Security(op)).await
     }
 
     /// [`MetaQuery::Security`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn security(&self) -> Result<SecurityState> {
         let answer = self.query_store(MetaQuery::Security).await?;
         expect_variant!(answer, QueryReply::Security(state) => state)
@@ -638,7 +507,6 @@ impl MetaSession {
 }
 
 /// For a later [generation](ClientIdentity::generation) of a client. Both fail if metadata does not answer.
-#[doc(hidden)]
 impl MetaSession {
     /// The outcome of an operation for which an earlier process had a [receipt](super::Receipt). Ask before the fence.
     pub async fn earlier_outcome(&self, sent: SentOp) -> Result<EarlierOutcome> {
@@ -652,7 +520,6 @@ impl MetaSession {
 }
 
 /// What a [`SessionLayer`] needs.
-#[doc(hidden)]
 impl MetaSession {
     /// Installs the layer. Does nothing if the session has one.
     pub fn set_layer(&self, layer: Weak<dyn SessionLayer>) {
@@ -660,7 +527,6 @@ impl MetaSession {
     }
 
     /// A session of the same client, with the same cache, whose requests pass no layer. A layer sends through it.
-    #[must_use]
     pub fn below_layer(&self) -> MetaSession {
         let RequestSender { ref cache, client, ref numbers, deadline, .. } = *self.sender;
         let (cache, numbers, (program_watched, layer)) = (cache.clone(), numbers.clone(), Default::default());
@@ -675,13 +541,11 @@ impl MetaSession {
     }
 
     /// The cached answer to a query, if a lease guarantees it.
-    #[must_use]
     pub fn leased_answer(&self, query: &MetaQuery) -> Option<Result<QueryReply>> {
         self.sender.cache.leased_answer(query)
     }
 
     /// Whether the client has a lease now. Asking counts as a query, so the lease is renewed.
-    #[must_use]
     pub fn has_lease(&self) -> bool {
         self.sender.cache.has_lease()
     }
@@ -695,10 +559,8 @@ impl MetaSession {
 }
 
 /// For callers that remember large answers in a form of their own.
-#[doc(hidden)]
 impl MetaSession {
     /// [`MetaStore::token`]. What a caller remembers is valid only for the token that it had before its query.
-    #[must_use]
     pub fn token(&self) -> Option<TokenId> {
         self.store().token()
     }
@@ -710,7 +572,6 @@ impl MetaSession {
 
     /// Whether an answer may be used now if no change of its objects was [observed](MetaSession::observe) since its query.
     /// Ask this before looking at the changes.
-    #[must_use]
     pub fn may_recall(&self) -> bool {
         self.sender.cache.may_recall() && !self.has_queued_changes()
     }
@@ -727,7 +588,6 @@ impl MetaSession {
 }
 
 /// For what is served during an [outage](MetaSession::outage).
-#[doc(hidden)]
 impl MetaSession {
     /// Declares that no client changes this namespace, so that all cached answers hold.
     pub fn set_unchanging(&self) {
@@ -736,13 +596,11 @@ impl MetaSession {
 
     /// When the client is cut off, unless a watch is answered before. Changes of others do not wait for it any longer.
     /// `None` before the first answer, and for a namespace that does not change.
-    #[must_use]
     pub fn watched_until(&self) -> Option<Instant> {
         self.sender.cache.watched_until()
     }
 
     /// The cached answer to a query, which may be outdated. Only for a file that is open already.
-    #[must_use]
     pub fn last_answer(&self, query: &MetaQuery) -> Option<QueryReply> {
         self.sender.cache.last_answer(query)?.ok()
     }
@@ -766,7 +624,6 @@ impl MetaSession {
 }
 
 /// For the task that watches.
-#[doc(hidden)]
 impl MetaSession {
     /// Learns all changes that were acknowledged before the call, also without a lease. `pass_on` gets each answer.
     /// Returns `false` if the session cannot follow the changes now.
@@ -779,25 +636,21 @@ impl MetaSession {
     }
 
     /// A session whose answers may lack the changes since the last [catch-up](MetaSession::catch_up).
-    #[must_use]
     pub fn as_of_catch_up(&self) -> MetaSession {
         MetaSession { freshness: Freshness::LastCatchUp, ..self.clone() }
     }
 
     /// The number of the last change that the session has learned of.
-    #[must_use]
     pub fn seen(&self) -> Option<u64> {
         self.sender.cache.seen()
     }
 
     /// Whether the client has accepted changes that metadata lacks. Observers do not know them.
-    #[must_use]
     pub fn has_queued_changes(&self) -> bool {
         self.sender.layer().is_some_and(|layer| !layer.is_empty())
     }
 
     /// [`SessionLayer::has_delegation`].
-    #[must_use]
     pub fn has_delegation(&self) -> bool {
         self.sender.layer().is_some_and(|layer| layer.has_delegation())
     }
@@ -808,13 +661,11 @@ impl MetaSession {
     }
 
     /// For how long the client has been idle.
-    #[must_use]
     pub fn idle_time(&self) -> Duration {
         self.sender.cache.idle_time()
     }
 
     /// Notified when the client stops being idle.
-    #[must_use]
     pub fn resumed(&self) -> Arc<Notify> {
         self.sender.cache.resumed()
     }

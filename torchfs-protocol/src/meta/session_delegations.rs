@@ -7,27 +7,18 @@ use crate::ids::InodeId;
 
 impl MetaSession {
     /// [`FeatureQuery::WriteBack`]. It does not wait for queued changes.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn write_back_setting(&self, ino: InodeId) -> Result<WriteBackSetting> {
         let answer = self.query_feature(FeatureQuery::WriteBack(ino)).await?;
         expect_variant!(answer, FeatureAnswer::WriteBack(setting) => setting)
     }
 
     /// [`FeatureQuery::Holders`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn delegation_holders(&self) -> Result<Vec<DelegationHolder>> {
         let answer = self.query_feature(FeatureQuery::Holders).await?;
         expect_variant!(answer, FeatureAnswer::Holders(holders) => holders)
     }
 
     /// [`FeatureQuery::IsDelegated`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn is_delegated(&self, delegation: DelegationId) -> Result<bool> {
         let answer = self.query_feature(FeatureQuery::IsDelegated(delegation)).await?;
         expect_variant!(answer, FeatureAnswer::IsDelegated(exists) => exists)

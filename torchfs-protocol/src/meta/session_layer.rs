@@ -10,7 +10,6 @@ use std::fmt::Debug;
 
 /// Has accepted changes that metadata lacks. All changes and queries of the session pass it, so none can overtake them.
 #[async_trait]
-#[doc(hidden)]
 pub trait SessionLayer: Debug + Send + Sync {
     /// Whether metadata has all changes that were ever accepted. Queries then skip the layer.
     fn is_empty(&self) -> bool;

@@ -1,5 +1,7 @@
 //! The methods of [`MetaSession`] for each [`MaintenanceQuery`].
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::maintenance::{
     ChangeAuthor, ClusterOverview, EarlyExpiry, LAYOUTS_MAX, LostEntries, MaintenanceAnswer, MaintenanceOp,
     MaintenanceQuery, NodeOrders, PeerLoad, PeerUsage, StopEffects,
@@ -15,7 +17,6 @@ use crate::layout::{Profile, Stripe};
 use crate::security::{AuthorityFingerprint, TokenId};
 use std::collections::{BTreeMap, BTreeSet};
 
-#[doc(hidden)]
 impl MetaSession {
     pub async fn maintain(&self, op: MaintenanceOp) -> Result<()> {
         self.apply_for_done(FeatureOp::Maintenance(op).into()).await

@@ -14,9 +14,7 @@ const QUERIES_MAX: usize = 16;
 
 impl MetaSession {
     /// [`DeferredOp::CreateOrigin`]. If the origin exists, nothing is sent that needs an administrator.
-    ///
-    /// # Errors
-    /// `PermissionDenied` for other roles.
+    /// Fails with `PermissionDenied` for other roles.
     pub async fn create_origin(&self, origin: OriginRecord) -> Result<OriginId> {
         let id = origin.id();
         match self.origin(id).await {
@@ -27,9 +25,6 @@ impl MetaSession {
     }
 
     /// [`FeatureQuery::Origin`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn origin(&self, id: OriginId) -> Result<OriginRecord> {
         let answer = self.query_feature(FeatureQuery::Origin(id)).await?;
         expect_variant!(answer, FeatureAnswer::Origin(record) => record)
@@ -37,9 +32,6 @@ impl MetaSession {
 
     /// Returns the records of objects. An object is left out if no extent names it any more, because its file was
     /// filled, replaced or collected.
-    ///
-    /// # Errors
-    /// The error of a query.
     pub async fn origin_objects(
         &self,
         ids: &BTreeSet<OriginObjectId>,
@@ -56,9 +48,6 @@ impl MetaSession {
     }
 
     /// [`FeatureQuery::OriginTotals`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn origin_totals(&self) -> Result<OriginTotals> {
         let answer = self.query_feature(FeatureQuery::OriginTotals).await?;
         expect_variant!(answer, FeatureAnswer::OriginTotals(totals) => totals)

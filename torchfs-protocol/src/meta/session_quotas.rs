@@ -10,9 +10,6 @@ use crate::layout::Profile;
 
 impl MetaSession {
     /// [`FeatureQuery::TreeTotals`] for any number of directories.
-    ///
-    /// # Errors
-    /// The error of a query.
     pub async fn tree_totals(&self, directories: &[InodeId]) -> Result<Vec<Option<TreeTotals>>> {
         let mut totals = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
@@ -23,27 +20,18 @@ impl MetaSession {
     }
 
     /// [`FeatureQuery::WriteRoom`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn write_room(&self, ino: InodeId, profile: Profile, bytes: u64) -> Result<WriteRoom> {
         let answer = self.query_feature(FeatureQuery::WriteRoom { ino, profile, bytes }).await?;
         expect_variant!(answer, FeatureAnswer::WriteRoom(room) => room)
     }
 
     /// [`FeatureQuery::QuotaRoom`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn quota_room(&self, directory: InodeId) -> Result<QuotaRoom> {
         let answer = self.query_feature(FeatureQuery::QuotaRoom(directory)).await?;
         expect_variant!(answer, FeatureAnswer::QuotaRoom(room) => room)
     }
 
-    /// All pages of [`FeatureQuery::Quotas`].
-    ///
-    /// # Errors
-    /// The error of a query. `Unsupported` for the client of a subdirectory.
+    /// All pages of [`FeatureQuery::Quotas`]. Fails with `Unsupported` for the client of a subdirectory.
     pub async fn quotas(&self) -> Result<Vec<QuotaUsage>> {
         let mut quotas: Vec<QuotaUsage> = Vec::new();
         loop {
@@ -57,9 +45,6 @@ impl MetaSession {
     }
 
     /// [`FeatureQuery::SnapshotUsage`] for any number of directories.
-    ///
-    /// # Errors
-    /// The error of a query.
     pub async fn snapshot_usage(&self, directories: &[InodeId]) -> Result<Vec<Option<SnapshotUsage>>> {
         let mut all = Vec::with_capacity(directories.len());
         for page in directories.chunks(TOTALS_MAX) {
@@ -70,9 +55,6 @@ impl MetaSession {
     }
 
     /// [`FeatureQuery::FileDirectory`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn file_directory(&self, file: InodeId) -> Result<Option<InodeId>> {
         let answer = self.query_feature(FeatureQuery::FileDirectory(file)).await?;
         expect_variant!(answer, FeatureAnswer::FileDirectory(directory) => directory)

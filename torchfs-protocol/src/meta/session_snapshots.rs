@@ -8,12 +8,8 @@ use super::{
 use crate::error::Result;
 use crate::ids::InodeId;
 
-#[doc(hidden)]
 impl MetaSession {
     /// [`SnapshotOp::Begin`]. Returns the number of the snapshot.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn begin_snapshot(
         &self,
         (parent, parent_path): (InodeId, String),
@@ -24,18 +20,12 @@ impl MetaSession {
     }
 
     /// Applies an operation that begins a snapshot, and returns its number.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub async fn queue_snapshot(&self, op: SnapshotOp) -> Result<u64> {
         let response = self.apply(FeatureOp::Snapshot(op).into()).await?;
         expect_variant!(response, OpReply::SnapshotBegun(number) => number)
     }
 
     /// Adds their [details](SnapshotQuery::Details) to snapshots.
-    ///
-    /// # Errors
-    /// The error of a query.
     pub async fn add_snapshot_details(&self, snapshots: &mut [SnapshotInfo]) -> Result<()> {
         for page in snapshots.chunks_mut(SNAPSHOT_DETAILS_MAX) {
             let query = SnapshotQuery::Details(page.iter().map(|snapshot| snapshot.number).collect());
@@ -48,35 +38,23 @@ impl MetaSession {
     }
 
     /// The answer to a query that answers with snapshots.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn find_snapshots(&self, query: SnapshotQuery) -> Result<Vec<SnapshotInfo>> {
         expect_variant!(self.query_snapshots(query).await?, SnapshotAnswer::Snapshots(found) => found)
     }
 
     /// [`SnapshotQuery::Index`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn snapshot_index(&self, directory: InodeId) -> Result<SnapshotIndex> {
         let answer = self.query_snapshots(SnapshotQuery::Index(directory)).await?;
         expect_variant!(answer, SnapshotAnswer::Index(index) => *index)
     }
 
     /// [`FeatureQuery::SnapshotSource`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn snapshot_source(&self, directory: InodeId) -> Result<InodeId> {
         let answer = self.query_feature(FeatureQuery::SnapshotSource(directory)).await?;
         expect_variant!(answer, FeatureAnswer::SnapshotSource(source) => source)
     }
 
-    /// All pages of [`SnapshotQuery::List`].
-    ///
-    /// # Errors
-    /// The error of a query. `Unsupported` for the client of a subdirectory.
+    /// All pages of [`SnapshotQuery::List`]. Fails with `Unsupported` for the client of a subdirectory.
     pub async fn snapshots(&self) -> Result<Vec<SnapshotInfo>> {
         let mut all: Vec<SnapshotInfo> = Vec::new();
         loop {
@@ -88,17 +66,11 @@ impl MetaSession {
     }
 
     /// [`SnapshotQuery::Totals`].
-    ///
-    /// # Errors
-    /// The error of the query.
     pub async fn snapshot_totals(&self) -> Result<SnapshotTotals> {
         expect_variant!(self.query_snapshots(SnapshotQuery::Totals).await?, SnapshotAnswer::Totals(totals) => totals)
     }
 
     /// [`SnapshotQuery::Hashes`] for any number of files.
-    ///
-    /// # Errors
-    /// The error of a query.
     pub async fn frozen_hashes(&self, files: &[InodeId]) -> Result<Vec<Option<ContentHash>>> {
         let mut hashes = Vec::with_capacity(files.len());
         for page in files.chunks(FROZEN_HASHES_MAX) {

@@ -2,6 +2,8 @@
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::feed::ChangedObject;
 use super::name::{Name, XattrName};
 use super::types::{Attr, Content, ContentChange, Timestamp};
@@ -13,37 +15,29 @@ use serde::{Deserialize, Serialize};
 use std::mem::take;
 
 /// The version of all inodes in snapshots. No other file reaches it.
-#[doc(hidden)]
 pub const FROZEN_VERSION: Version = Version(i64::MAX as u64);
 
 /// Maximum number of files in one request that stores or reads their hashes.
-#[doc(hidden)]
 pub const FROZEN_HASHES_MAX: usize = 1024;
 
 /// Maximum number of snapshots in [`SnapshotQuery::Details`].
-#[doc(hidden)]
 pub const SNAPSHOT_DETAILS_MAX: usize = 512;
 
 /// Maximum length of the message of a snapshot.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 /// A BLAKE3 hash: of the bytes of a file, or of the manifest of a snapshot.
-#[doc(hidden)]
 pub type ContentHash = [u8; 32];
 
 impl Attr {
     /// Whether the inode belongs to a snapshot. Then it never changes.
-    #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.version == FROZEN_VERSION
     }
 }
 
 /// The name of a snapshot: that of its source, `@`, and its label.
-///
-/// # Errors
-/// `InvalidInput` for a label that is empty or has `@`, `/` or a control character. `NameTooLong`.
-#[doc(hidden)]
+/// Fails with `InvalidInput` for a label that is empty or has `@`, `/` or a control character.
 pub fn snapshot_name(source: Option<&Name>, label: &str) -> Result<Name> {
     let name = [source.map_or(&[][..], Name::as_bytes), b"@", label.as_bytes()].concat();
     let (bytes_max, label_bytes) = (crate::settings::NAME_BYTES_MAX, label.len());
@@ -66,7 +60,6 @@ pub fn snapshot_name(source: Option<&Name>, label: &str) -> Result<Name> {
 }
 
 /// What a snapshot has from format level 10 on. [`SnapshotInfo`] describes the fields.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotDetails {
     pub message: String,
@@ -75,11 +68,7 @@ pub struct SnapshotDetails {
     pub token_name: Option<String>,
 }
 
-/// Checks the message of a snapshot.
-///
-/// # Errors
-/// `InvalidInput` if it is too long.
-#[doc(hidden)]
+/// Checks the message of a snapshot. Fails with `InvalidInput` if it is too long.
 pub fn check_snapshot_message(message: &str) -> Result<()> {
     if message.len() > MESSAGE_BYTES_MAX {
         let text = format!("the message has {} bytes, and at most {MESSAGE_BYTES_MAX} are possible", message.len());
@@ -143,8 +132,6 @@ pub struct SnapshotInfo {
 
 impl SnapshotInfo {
     /// Describes a snapshot without files.
-    #[doc(hidden)]
-    #[must_use]
     pub fn new(cluster: ClusterId, number: u64, path: Vec<u8>, state: SnapshotState, created: Timestamp) -> Self {
         let (files, expected_files, bytes, added_bytes, digest) = Default::default();
         let SnapshotDetails { message, is_protected, token, token_name } = SnapshotDetails::default();
@@ -172,7 +159,6 @@ impl SnapshotInfo {
     }
 
     /// A text that no other snapshot of any cluster has, also not a later one with the same path.
-    #[must_use]
     pub fn id(&self) -> String {
         format!("{}-{:x}", self.cluster, self.number)
     }
@@ -189,7 +175,6 @@ pub struct SnapshotTotals {
 }
 
 /// A change of snapshots. It answers `Done`, unless stated otherwise.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotOp {
     /// Queues a snapshot, which gets its [name](snapshot_name) in `parent`. Answers `SnapshotBegun`.
@@ -231,7 +216,6 @@ pub enum SnapshotOp {
 }
 
 /// A step of the build of a snapshot.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BuildStep {
     /// Recalls the delegations in the source. Until the build ends, no stripe becomes garbage.
@@ -246,7 +230,6 @@ pub enum BuildStep {
 }
 
 /// A part of the tree of a snapshot. It names the inodes of the source, each of which stands for its latest frozen copy.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FrozenPart {
     /// A new copy with its first extents and its first name. The root has no name.
@@ -332,7 +315,6 @@ impl SnapshotOp {
 }
 
 /// A query about snapshots.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotQuery {
     /// A page of all snapshots, by their numbers. It is empty after the last one. Answers `Snapshots`.
@@ -356,7 +338,6 @@ pub enum SnapshotQuery {
 }
 
 /// The answer to a [`SnapshotQuery`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAnswer {
     Snapshots(Vec<SnapshotInfo>),
@@ -367,7 +348,6 @@ pub enum SnapshotAnswer {
 }
 
 /// The answer to [`SnapshotQuery::Index`].
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotIndex {
     /// [`SnapshotInfo::id`].

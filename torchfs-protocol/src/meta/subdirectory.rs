@@ -28,9 +28,6 @@ pub struct Subdirectory {
 
 impl Subdirectory {
     /// Opens the directory at a path. Follows links.
-    ///
-    /// # Errors
-    /// `NotFound`, `NotDirectory`, or the error of the query.
     pub async fn open(inner: Arc<dyn MetaStore>, path: &[u8]) -> Result<Self> {
         let query = MetaQuery::Resolve { from: InodeId::ROOT, path: path.to_vec(), follow: true };
         let found = resolved(inner.query(query).await?)?;
@@ -42,14 +39,11 @@ impl Subdirectory {
     }
 
     /// The directory with this number in the whole file system, whatever its name is by now.
-    #[doc(hidden)]
-    #[must_use]
     pub fn at(inner: Arc<dyn MetaStore>, ino: InodeId) -> Self {
         Subdirectory { inner, ino, holder: None }
     }
 
     /// The directory's number in the whole file system.
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.ino
     }

@@ -1,6 +1,8 @@
 //! [`ToleranceTable`]: the failures that a cluster spreads its stripes for, and what `status` reports about them.
 //! All of it needs format level 13.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::placement::LEVELS;
@@ -21,21 +23,18 @@ impl DomainFailures {
     pub const MAX: DomainFailures = DomainFailures([u8::MAX; LEVELS.len()]);
 
     /// Changes one level.
-    #[must_use]
     pub fn with(mut self, level: usize, failures: u8) -> Self {
         self.0[level] = failures;
         self
     }
 
     /// Changes the number of machines. A lower one also applies to the other levels, which would keep its limit in force.
-    #[must_use]
     pub fn with_machines(self, machines: u8) -> Self {
         let most = if machines < self.0[HOST] { machines } else { u8::MAX };
         DomainFailures(self.0.map(|failures| failures.min(most))).with(HOST, machines)
     }
 
     /// Changes the number of racks. No wider level keeps a higher one.
-    #[must_use]
     pub fn with_racks(mut self, racks: u8) -> Self {
         for wider in &mut self.0[..RACK] {
             *wider = racks.min(*wider);
@@ -44,13 +43,11 @@ impl DomainFailures {
     }
 
     /// Raises the numbers of machines and racks.
-    #[must_use]
     pub fn at_least(self, least: FailureCounts) -> Self {
         let FailureCounts { machines, racks } = self.counts().at_least(least);
         self.with(HOST, machines).with(RACK, racks)
     }
 
-    #[must_use]
     pub fn counts(self) -> FailureCounts {
         FailureCounts { machines: self.0[HOST], racks: self.0[RACK] }
     }
@@ -65,19 +62,16 @@ pub struct FailureCounts {
 
 impl FailureCounts {
     /// Whether either number is lower.
-    #[must_use]
     pub fn is_below(self, other: FailureCounts) -> bool {
         self.machines < other.machines || self.racks < other.racks
     }
 
     /// The lower number of each kind.
-    #[must_use]
     pub fn at_most(self, other: FailureCounts) -> Self {
         FailureCounts { machines: self.machines.min(other.machines), racks: self.racks.min(other.racks) }
     }
 
     /// The higher number of each kind.
-    #[must_use]
     pub fn at_least(self, other: FailureCounts) -> Self {
         FailureCounts { machines: self.machines.max(other.machines), racks: self.racks.max(other.racks) }
     }
@@ -94,7 +88,6 @@ pub struct CodeTolerance {
 
 impl CodeTolerance {
     /// As an administrator sets it.
-    #[must_use]
     pub fn changed(self, change: ToleranceChange) -> Self {
         let target = change.machines.map_or(self.target, |machines| self.target.with_machines(machines));
         let target = match change.racks {
@@ -136,7 +129,6 @@ impl ToleranceTable {
         self.requested = CodeTolerance { target, assured: self.requested }.changed(change).target.counts();
     }
 
-    #[must_use]
     pub fn of(&self, profile: Profile) -> Option<CodeTolerance> {
         self.codes.get(&(profile.data, profile.parity)).copied()
     }

@@ -23,29 +23,23 @@ pub struct Timestamp {
 
 impl Timestamp {
     /// The time from `earlier` to `self`; zero if `earlier` is later.
-    #[must_use]
     pub fn since(self, earlier: Timestamp) -> Duration {
         let nanos = self.as_nanos() - earlier.as_nanos();
         Duration::from_nanos(nanos.clamp(0, i128::from(u64::MAX)) as u64)
     }
 
     /// Nanoseconds since 1970-01-01 UTC.
-    #[must_use]
     pub fn as_nanos(self) -> i128 {
         i128::from(self.seconds) * 1_000_000_000 + i128::from(self.nanos)
     }
 
     /// The time this many nanoseconds after 1970-01-01 UTC, or the nearest representable one.
-    #[must_use]
     pub fn from_nanos(nanos: i128) -> Timestamp {
         let seconds = nanos.div_euclid(1_000_000_000).clamp(i64::MIN.into(), i64::MAX.into()) as i64;
         Timestamp { seconds, nanos: nanos.rem_euclid(1_000_000_000) as u32 }
     }
 
     /// Returns the time if its nanoseconds are valid. Call it on every time from the wire.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`].
     pub fn checked(self) -> Result<Self> {
         if self.nanos < 1_000_000_000 {
             return Ok(self);
@@ -57,13 +51,11 @@ impl Timestamp {
     }
 
     /// The time `by` before this one.
-    #[must_use]
     pub fn minus(self, by: Duration) -> Timestamp {
         Timestamp::from_nanos(self.as_nanos() - by.as_nanos() as i128)
     }
 
     /// The time `by` after this one.
-    #[must_use]
     pub fn plus(self, by: Duration) -> Timestamp {
         Timestamp::from_nanos(self.as_nanos() + by.as_nanos() as i128)
     }
@@ -71,7 +63,6 @@ impl Timestamp {
 
 impl Timestamp {
     /// Whether a client whose clock shows this time at `now` may date changes.
-    #[must_use]
     pub fn is_near(self, now: Timestamp) -> bool {
         self.since(now).max(now.since(self)) <= CLOCK_DIFFERENCE_MAX
     }
@@ -83,7 +74,6 @@ impl Timestamp {
     /// commit, and git(1) would consider the file modified. If a program has set the mtime before the commit, that has
     /// already changed the ctime. Any other time far from `now`, as from a wrong clock, is ignored, because backups
     /// rely on the ctime.
-    #[must_use]
     pub fn after_commit(self, mtime_before: Timestamp, mtime: SetTime, now: Timestamp) -> Timestamp {
         let is_near = |time: Timestamp| time.is_near(now);
         match mtime {
@@ -191,7 +181,6 @@ pub struct NewInode {
 impl NewInode {
     /// Takes permissions and owner from a file that it replaces or copies. Setuid and setgid bits are dropped, because
     /// the content is new.
-    #[must_use]
     pub fn with_permissions_of(self, file: &Attr) -> Self {
         NewInode { mode: file.mode & 0o1777, uid: file.uid, gid: file.gid, ..self }
     }
@@ -230,7 +219,6 @@ pub enum NewKind {
 
 impl NewKind {
     /// The kind without its data.
-    #[must_use]
     pub fn kind(&self) -> FileKind {
         match self {
             NewKind::File => FileKind::File,
@@ -292,7 +280,6 @@ pub struct ContentChange {
 
 impl ContentChange {
     /// A change of nothing but the times.
-    #[must_use]
     pub fn nothing() -> Self {
         ContentChange {
             keep_bytes: None,
@@ -401,8 +388,6 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// Whether it is down and a newer one of `nodes` runs at its address, as after `torchfs store --new` on an empty
     /// disk. Its shards then count as missing, unless it registers again.
-    #[doc(hidden)]
-    #[must_use]
     pub fn is_replaced(&self, nodes: &[NodeRecord]) -> bool {
         let is_successor = |new: &NodeRecord| new.id > self.id && new.addr == self.addr && new.state != NodeState::Down;
         self.state == NodeState::Down && nodes.iter().any(is_successor)
@@ -422,7 +407,6 @@ pub struct ClusterMap {
 
 impl ClusterMap {
     /// Returns the node's record.
-    #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.iter().find(|node| node.id == id)
     }
@@ -463,7 +447,6 @@ pub struct Heartbeat {
 
 /// The error for a node that reports from `addr` while the cluster map has another address for it. The node must stop,
 /// because clients cannot find what it stores.
-#[must_use]
 pub fn taken_over(record: &NodeRecord, addr: &str) -> Error {
     let message = format!(
         "storage node {} runs at {} now, its place at {addr} is taken: stop the one that is not wanted; \

@@ -66,7 +66,6 @@ impl UncommittedStripes {
     }
 
     /// Adds a stripe whose writer ends with [`UncommittedStripes::release_these`].
-    #[doc(hidden)]
     pub fn add_owned(&self, stripe: &Stripe) {
         let stripe = Stripe { id: stripe.id, shape: stripe.shape, nodes: stripe.nodes.clone(), hashes: Vec::new() };
         self.table
@@ -76,7 +75,6 @@ impl UncommittedStripes {
     }
 
     /// The oldest stripe whose writer may still commit it.
-    #[doc(hidden)]
     pub fn oldest_owned(&self) -> Option<StripeId> {
         self.table.lock().stripes.values().find(|written| written.is_owned).map(|written| written.stripe.id)
     }
@@ -106,7 +104,6 @@ impl UncommittedStripes {
     }
 
     /// [`UncommittedStripes::release`] for some stripes.
-    #[doc(hidden)]
     pub fn release_these(&self, ids: &[StripeId]) -> Vec<Stripe> {
         let (mut table, mut free) = (self.table.lock(), Vec::new());
         for id in ids {
@@ -123,9 +120,7 @@ impl UncommittedStripes {
     }
 
     /// Begins a request with these operations.
-    ///
-    /// # Errors
-    /// `Stale` if it names a released stripe. Its content has to be written again.
+    /// Fails with `Stale` if it names a released stripe. Its content has to be written again.
     pub(super) fn begin_commit(self: &Arc<Self>, ops: &[MetaOp]) -> Result<CommitGuard> {
         let ops: Vec<Vec<StripeId>> = ops.iter().map(stripes_of).collect();
         let mut table = self.table.lock();

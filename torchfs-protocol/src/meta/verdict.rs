@@ -7,11 +7,9 @@ use crate::layout::Profile;
 use crate::settings::BLOCK_BYTES;
 
 /// Minimum number of storage nodes for writing any content.
-#[doc(hidden)]
 pub const WRITING_NODES_MIN: usize = 2;
 
 /// What the verdict on a cluster depends on.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct VerdictFacts<'a> {
     /// Of its totals, only the degraded stripes count. They include all stripes with a bad shard.
@@ -28,7 +26,6 @@ pub struct VerdictFacts<'a> {
 
 impl VerdictFacts<'_> {
     /// The verdict as a number: 0 healthy, 1 at risk, 2 unavailable, 3 data loss.
-    #[must_use]
     pub fn severity(&self) -> u8 {
         match (self.has_lost_stripes, self.has_unavailable_stripes) {
             (true, _) => 3,
@@ -38,7 +35,6 @@ impl VerdictFacts<'_> {
     }
 
     /// The verdict if so many whole stripes have too many shards on one machine or rack.
-    #[must_use]
     pub fn severity_with(&self, crowded_stripes: u64) -> u8 {
         self.severity().max(u8::from(crowded_stripes > 0))
     }
@@ -55,8 +51,6 @@ impl VerdictFacts<'_> {
 }
 
 /// The loads of the full storage nodes, if enough nodes are up and yet not even a small file can be written.
-#[doc(hidden)]
-#[must_use]
 pub fn loads_without_room(status: &Status) -> Vec<NodeLoad> {
     let up = status.stores.iter().filter(|store| store.record.state == NodeState::Up);
     let is_full = |load: &NodeLoad| {

@@ -53,7 +53,6 @@ pub struct FileVersion {
 impl FileVersion {
     /// The number in `PATH@VERSION`: ten digits that name one content. The inode number does not, because a restored inode
     /// can be changed and become a version again.
-    #[must_use]
     pub fn id(&self) -> u64 {
         let parts = [self.attr.ino.0, self.ended.seconds as u64, self.ended.nanos.into()];
         1_000_000_000 + u64::from(crc32c::crc32c(parts.map(u64::to_le_bytes).as_flattened()))
@@ -81,7 +80,6 @@ pub struct RetainedTotals {
 /// Chooses the version to drop if there are more than [`VERSIONS_MAX`]. `ended` has the times at which they ended, oldest
 /// first. The oldest and the latest version stay, and of the others those that were in use for longest. So many short
 /// versions, as of a program that crashes again and again, do not displace the good one before them.
-#[must_use]
 pub fn surplus_version(ended: &[Timestamp]) -> Option<usize> {
     if ended.len() <= VERSIONS_MAX {
         return None;

@@ -6,7 +6,6 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The levels over which shards are spread, from wide to narrow. Only [`FailureDomain::on_machine`] sets the last one.
-#[doc(hidden)]
 pub const LEVELS: [&str; 7] = ["region", "zone", "room", "row", "rack", "host", "endpoint"];
 
 /// The levels that the label of a node may name.
@@ -18,15 +17,12 @@ pub struct FailureDomain(Vec<(String, String)>);
 
 impl FailureDomain {
     /// Returns the value at a level.
-    #[must_use]
     pub fn at(&self, level: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == level).map(|(_, value)| value.as_str())
     }
 
     /// Returns the same location on another host. The endpoint keeps apart nodes that may be on one machine only by
     /// their names.
-    #[doc(hidden)]
-    #[must_use]
     pub fn on_machine(&self, host: String, endpoint: String) -> Self {
         let wider = self.0.iter().filter(|(level, _)| level != "host").cloned();
         FailureDomain(wider.chain([("host".to_owned(), host), ("endpoint".to_owned(), endpoint)]).collect())

@@ -6,9 +6,7 @@ mod domain;
 mod least_loaded;
 mod spread;
 
-pub use domain::FailureDomain;
-#[doc(hidden)]
-pub use domain::LEVELS;
+pub use domain::{FailureDomain, LEVELS};
 pub use least_loaded::LeastLoaded;
 pub use spread::stable_hash;
 
@@ -32,7 +30,6 @@ pub struct Candidate {
 
 impl Candidate {
     /// Free bytes.
-    #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.capacity_bytes.saturating_sub(self.used_bytes)
     }
@@ -73,7 +70,6 @@ pub trait PlacementPolicy: Debug + Send + Sync {
     }
 
     /// Whether the leader asks for the order alone, with no shards to spread.
-    #[doc(hidden)]
     fn leaves_spreading_to_leader(&self) -> bool {
         false
     }

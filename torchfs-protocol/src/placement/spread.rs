@@ -45,7 +45,6 @@ fn number_domains<'a>(ranked: &[&'a Candidate], placing: &Placing) -> Vec<(&'a C
 
 /// A hash of a key and a node that is the same on every machine and in every version: the finaliser of SplitMix64
 /// (Steele, Lea, Flood 2014) over both.
-#[must_use]
 pub fn stable_hash(key: u64, node: NodeId) -> u64 {
     mix(mix(key.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ u64::from(node.0).wrapping_mul(0xd6e8_feb8_6659_fd93))
 }

@@ -54,10 +54,7 @@ impl RequestLimiter {
         RequestLimiter { owner, ..self.clone() }
     }
 
-    /// Begins a request. It is in progress until the result is dropped.
-    ///
-    /// # Errors
-    /// If too many requests are in progress.
+    /// Begins a request. It is in progress until the result is dropped. Fails if too many requests are in progress.
     pub(super) fn begin(&self) -> Result<SharePermit, ServerError> {
         self.requests.try_acquire(self.owner).ok_or_else(|| busy("too many requests are in progress"))
     }

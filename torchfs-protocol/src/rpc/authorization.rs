@@ -39,8 +39,6 @@ impl Peer {
     }
 
     /// The token of a client that may use only some directories.
-    #[doc(hidden)]
-    #[must_use]
     pub fn scoped_token(self) -> Option<TokenId> {
         match self {
             Peer::Certified(subject, certificate) if certificate.is_scoped() => Some(subject.token),
@@ -70,9 +68,7 @@ pub(super) fn of_store_message(message: &StoreMessage) -> Permission {
 }
 
 /// Checks a request to a storage node of a client whose token has a scope. It also needs the permission of its role.
-///
-/// # Errors
-/// `PermissionDenied` that names what is refused.
+/// The error names what is refused.
 pub(super) fn check_scoped_store_message(message: &StoreMessage) -> Result<()> {
     let refused = match message {
         // The store checks each key.
@@ -277,9 +273,6 @@ impl Authorizer {
 
     /// Checks that the peer may share a cache group with this process: both have the same token with a scope, or neither
     /// has a scope.
-    ///
-    /// # Errors
-    /// `PermissionDenied`.
     pub(super) fn require_same_scope(&self) -> Result<()> {
         let security = self.security.borrow();
         let message = match (self.peer, &security.tls) {
@@ -292,10 +285,7 @@ impl Authorizer {
         Err(Error::new(ErrorKind::PermissionDenied, message))
     }
 
-    /// Checks that the peer has a permission now.
-    ///
-    /// # Errors
-    /// `PermissionDenied` that names the peer's role and the permission.
+    /// Checks that the peer has a permission now. The error names the peer's role and the permission.
     pub(super) fn require(&self, permission: Permission) -> Result<()> {
         let security = self.security.borrow();
         let is_granted = match self.peer {

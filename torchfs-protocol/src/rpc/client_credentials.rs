@@ -38,22 +38,16 @@ pub struct ClientCredentials {
 
 impl ClientCredentials {
     /// For a client of the cluster at these addresses.
-    #[must_use]
     pub fn new(addrs: Vec<String>, keyring: Keyring, encryption: Encryption) -> Self {
         ClientCredentials { addrs, keyring, encryption, security: watch::Sender::default() }
     }
 
     /// The same settings, without the credentials that were found with them.
-    #[doc(hidden)]
-    #[must_use]
     pub fn detached(&self) -> Self {
         ClientCredentials { security: watch::Sender::default(), ..self.clone() }
     }
 
     /// Finds the credentials. New connections of the endpoint use the latest ones.
-    ///
-    /// # Errors
-    /// As [`Endpoint::of_client`].
     pub async fn endpoint(&self) -> Result<Endpoint> {
         Ok(self.follow(Endpoint::of_client(&self.addrs, &self.keyring, self.encryption).await?))
     }
@@ -65,15 +59,11 @@ impl ClientCredentials {
 
     /// Connects to the cluster. If no metadata node answers at the addresses, and the keyring knows that others have
     /// replaced them, it connects to those. It waits for slow nodes as long as a request does.
-    ///
-    /// # Errors
-    /// As [`ClientCredentials::endpoint`] and [`MetaClient::connect`].
     pub async fn connect(&self, introduction: Option<Introduction>) -> Result<MetaClient> {
         self.connect_within(META_DEADLINE, introduction).await
     }
 
     /// [`ClientCredentials::connect`] with another time for slow nodes.
-    #[doc(hidden)]
     pub fn connect_within(
         &self,
         limit: Duration,
@@ -119,7 +109,6 @@ impl ClientCredentials {
     }
 
     /// Where this client saves the addresses of the metadata nodes.
-    #[must_use]
     pub fn saved_addrs(&self, cluster: ClusterId) -> SavedAddrs {
         SavedAddrs::in_keyring(self.keyring.clone(), cluster, self.addrs.clone())
     }
@@ -144,7 +133,6 @@ impl ClientCredentials {
 
     /// Reports the traffic and the certificate of a client to the leader, and renews the certificate as soon as the authority
     /// is replaced. `bytes` returns what was read and written so far. Runs until the result is dropped.
-    #[doc(hidden)]
     pub fn keep_reporting(
         self,
         meta: MetaSession,
@@ -202,7 +190,6 @@ impl ClientCredentials {
     }
 
     /// Uses the credentials in the keyring, which another process may have replaced.
-    #[doc(hidden)]
     pub fn reload(&self) -> Result<()> {
         self.known()?.map_or(Ok(()), |known| self.install(known.credentials))
     }

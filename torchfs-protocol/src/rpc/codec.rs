@@ -74,9 +74,7 @@ impl postcard::ser_flavors::Flavor for Appender<'_> {
 }
 
 /// Appends header and message to `tail`, and returns the payloads that must follow.
-///
-/// # Errors
-/// [`ErrorKind::TooLarge`] if the frame would be too long for the peer. `tail` is then unchanged.
+/// Fails with [`ErrorKind::TooLarge`] if the frame would be too long for the peer. `tail` is then unchanged.
 pub(super) fn encode(message: &impl Serialize, tail: &mut BytesMut) -> Result<Vec<Bytes>> {
     let start = tail.len();
     tail.put_bytes(0, HEADER_BYTES);

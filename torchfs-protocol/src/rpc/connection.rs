@@ -170,9 +170,7 @@ where
     }
 
     /// Connects if there is no connection. Returns the cluster of the peer, if the peer knows it.
-    ///
-    /// # Errors
-    /// As [`Endpoint::connect`]. `Unavailable` if the peer cannot be reached or failed a moment ago.
+    /// Fails with `Unavailable` if the peer cannot be reached or failed a moment ago.
     pub(super) async fn connect(&self) -> Result<Option<ClusterId>> {
         self.connect_within(self.service.connect_deadline()).await
     }
@@ -192,10 +190,9 @@ where
     ///
     /// The deadline counts from the last progress of the connection, so a slow link does not fail a large request. No
     /// request takes longer than [`DEADLINE_MAX`]. Dropping the call cancels the request at the peer.
-    ///
-    /// # Errors
-    /// `Timeout` at the deadline, `Unavailable` if the connection fails or the peer is [busy](Error::is_busy), `Protocol`
-    /// if the peer violates the protocol, `TooLarge` if request or answer do not fit into a frame.
+    /// Fails with `Timeout` at the deadline, `Unavailable` if the connection fails or the peer is
+    /// [busy](Error::is_busy), `Protocol` if the peer violates the protocol, and `TooLarge` if request or answer do not
+    /// fit into a frame.
     pub(super) async fn call(&self, make: impl Fn() -> Req, deadline: Duration) -> Result<Resp> {
         let began = Instant::now();
         // The deadline of requests grows while a metadata node is slow, and its handshakes are as slow.

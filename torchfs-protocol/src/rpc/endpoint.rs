@@ -60,13 +60,11 @@ pub(super) struct Accepted {
 
 impl Endpoint {
     /// Refuses peers of other clusters.
-    #[must_use]
     pub fn of_cluster(cluster: ClusterId) -> Self {
         Endpoint::following(watch::channel(Some(cluster)).1)
     }
 
     /// Refuses peers of other clusters as soon as the watched cluster is known.
-    #[must_use]
     pub fn following(cluster: watch::Receiver<Option<ClusterId>>) -> Self {
         Endpoint { cluster, security: watch::channel(Arc::default()).1, introduction: None, seen: None }
     }
@@ -113,26 +111,21 @@ impl Endpoint {
     }
 
     /// The cluster of this process, if it is known.
-    #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         *self.cluster.borrow()
     }
 
     /// Whether it has a certificate, so that connections use TLS.
-    #[must_use]
     pub fn uses_tls(&self) -> bool {
         self.security.borrow().tls.is_some()
     }
 
     /// The role in its certificate, if it has one.
-    #[must_use]
     pub fn role(&self) -> Option<Role> {
         Some(self.security.borrow().tls.as_ref()?.credentials()?.subject().role)
     }
 
     /// Whether its present certificate is that of a client whose token has a scope.
-    #[doc(hidden)]
-    #[must_use]
     pub fn is_scoped(&self) -> bool {
         self.security.borrow().tls.as_ref().and_then(|tls| tls.credentials()).is_some_and(TlsCredentials::is_scoped)
     }
@@ -148,13 +141,11 @@ impl Endpoint {
     }
 
     /// The authority of its certificate, if it has one.
-    #[must_use]
     pub fn authority(&self) -> Option<AuthorityFingerprint> {
         self.security.borrow().tls.as_ref().map(|tls| AuthorityFingerprint::of(tls.authority().current()))
     }
 
     /// Whether the authority of its certificate replaces another one, which is still trusted.
-    #[must_use]
     pub fn is_rotating(&self) -> bool {
         self.security.borrow().tls.as_ref().is_some_and(|tls| tls.authority().bridge().is_some())
     }
@@ -166,9 +157,6 @@ impl Endpoint {
 
     /// Opens a connection to a service. Returns it with what the peer says about itself. `deadline` is for each step
     /// after the peer has accepted.
-    ///
-    /// # Errors
-    /// As [`socket::connect`], [`handshake::greet`] and [`security::explain`].
     pub(super) fn connect<'a>(
         &'a self,
         addr: &'a str,

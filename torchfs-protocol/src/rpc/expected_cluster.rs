@@ -42,7 +42,6 @@ impl ExpectedCluster {
     }
 
     /// The last request, if it is recent.
-    #[must_use]
     pub fn last(&self) -> Option<ClusterRequest> {
         let last = *self.0.lock();
         last.filter(|(_, at)| at.elapsed() < SILENCE_MAX).map(|(request, _)| request)

@@ -27,10 +27,7 @@ const CONNECTIONS_MAX: usize = 64;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns if the metadata node at this address confirms that it has no authority.
-///
-/// # Errors
-/// `PermissionDenied` if it has another secret or id, `Unavailable` if it does not confirm.
-#[doc(hidden)]
+/// Fails with `PermissionDenied` if it has another secret or id, and `Unavailable` if it does not confirm.
 pub fn require_no_authority<'a>(addr: &'a str, node: MetaId, secret: &'a JoinSecret) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let nonce: [u8; 32] = rand::random();
@@ -54,7 +51,6 @@ pub fn require_no_authority<'a>(addr: &'a str, node: MetaId, secret: &'a JoinSec
 }
 
 /// Confirms that this node has no authority, until dropped. Other connections are closed, so their clients try again.
-#[doc(hidden)]
 pub async fn confirm_no_authority(listener: &impl Listener, node: MetaId, secret: &JoinSecret) -> ! {
     let mut answering = FuturesUnordered::new();
     loop {

@@ -35,10 +35,7 @@ const LEAVE_DEADLINE: Duration = Duration::from_secs(1);
 const TAKEOVER_DEADLINE: Duration = NODE_EXPIRY.saturating_add(POLL_INTERVAL);
 
 /// Follows a cache group. Returns after the first list of nodes, or after some seconds without a leader.
-///
-/// # Errors
-/// `InvalidInput` for an invalid name.
-#[doc(hidden)]
+/// Fails with `InvalidInput` for an invalid name.
 pub fn connect_group(meta: Arc<MetaClient>, name: &str) -> BoxFuture<'_, Result<Arc<dyn GroupLink>>> {
     Box::pin(async move {
         check_group_name(name)?;
@@ -62,10 +59,6 @@ pub fn connect_group(meta: Arc<MetaClient>, name: &str) -> BoxFuture<'_, Result<
 }
 
 /// Returns all cache groups that this client may see.
-///
-/// # Errors
-/// If no leader answers.
-#[doc(hidden)]
 pub fn cache_groups(meta: &MetaClient) -> BoxFuture<'_, Result<Vec<CacheGroupInfo>>> {
     Box::pin(async move {
         match meta.ask_groups(&|| GroupsRequest::List).await? {

@@ -80,10 +80,7 @@ impl CacheGroups {
 }
 
 impl GroupConnection {
-    /// Answers a request at the leader.
-    ///
-    /// # Errors
-    /// `InvalidInput` for an invalid name.
+    /// Answers a request at the leader. Fails with `InvalidInput` for an invalid name.
     pub(super) fn answer(&self, request: GroupsRequest) -> Result<GroupsReply> {
         let mut table = self.groups.0.lock();
         if table.swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {

@@ -134,13 +134,9 @@ fn differ<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<(T, T)> {
 }
 
 /// The client's side. Returns the cluster of the server, if the server knows it.
-///
-/// # Errors
-/// Each error names `addr`.
-/// - `Protocol` if the peer is no TorchFS node, has another version or an unsupported release, or is another kind of node.
-/// - `WrongCluster`, naming both clusters.
-/// - `Unavailable` if the peer is another storage node or a metadata node without a cluster, if the connection ends, or
-///   at the deadline.
+/// Each error names `addr`. It is `Protocol` if the peer is no TorchFS node, has another version, or is another kind of
+/// node. `WrongCluster` names both clusters. It is `Unavailable` if the peer is another storage node or a metadata node
+/// without a cluster, if the connection ends, or at the deadline.
 pub(super) async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     addr: &str,
@@ -310,9 +306,7 @@ pub(super) async fn welcome_plain<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Asks a server for the certificate of its authority. Nothing proves it yet; the caller compares its fingerprint.
-///
-/// # Errors
-/// `Protocol` if the peer is no TorchFS node with TLS, `Unavailable` if it does not answer.
+/// Fails with `Protocol` if the peer is no TorchFS node with TLS, and `Unavailable` if it does not answer.
 pub(super) async fn request_authority<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     addr: &str,

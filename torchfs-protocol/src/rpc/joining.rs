@@ -18,10 +18,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Joins a cluster with a token. Returns the new credentials. A metadata node also gets the authority's key as text.
-///
-/// # Errors
-/// `WrongCluster` if none of the addresses in the token belongs to the token's cluster, `PermissionDenied` if the token
-/// is not valid for the role, `Unavailable` if no metadata node answers.
+/// Fails with `WrongCluster` if none of the addresses in the token belongs to the token's cluster, `PermissionDenied`
+/// if the token is not valid for the role, and `Unavailable` if no metadata node answers.
 pub async fn join(token: &JoinToken, role: Role) -> Result<(TlsCredentials, Option<String>)> {
     repeat_while_slow(META_DEADLINE, || false, || Box::pin(join_once(token, role))).await
 }
@@ -46,9 +44,6 @@ async fn join_once(token: &JoinToken, role: Role) -> Result<(TlsCredentials, Opt
 }
 
 /// Requests new credentials with an endpoint's own certificate: the same role again, or any role for an administrator.
-///
-/// # Errors
-/// As [`join`].
 pub async fn renew(addrs: &[String], endpoint: &Endpoint, role: Role) -> Result<(TlsCredentials, Option<String>)> {
     request(addrs, endpoint, role, None).await
 }
@@ -108,9 +103,7 @@ pub async fn are_outdated(credentials: &TlsCredentials, addrs: &[String]) -> boo
 }
 
 /// Asks a metadata node for the certificates of its authority. Nothing proves yet that the answer is right.
-///
-/// # Errors
-/// `Protocol` if the node uses no certificates, `Unavailable` if it does not answer.
+/// Fails with `Protocol` if the node uses no certificates, and `Unavailable` if it does not answer.
 pub async fn authority_at(addr: &str) -> Result<AuthorityCertificates> {
     authority_within(addr, CONNECT_DEADLINE).await
 }
@@ -127,10 +120,8 @@ impl Endpoint {
     ///
     /// The metadata nodes say which authority they have. That is no proof, but the credentials of another cluster would
     /// fail in the TLS handshake. Without matching credentials the connection is plain, which most clusters refuse.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if a known address no longer belongs to the cluster of its credentials, and no other does. If the
-    /// keyring cannot be read.
+    /// Fails with `PermissionDenied` if a known address no longer belongs to the cluster of its credentials, and no
+    /// other does.
     pub async fn of_client(addrs: &[String], keyring: &Keyring, encryption: Encryption) -> Result<Self> {
         Ok(Endpoint::choose(addrs, keyring, encryption, CONNECT_DEADLINE).await?.0)
     }

@@ -142,10 +142,8 @@ enum AttemptOutcome<T> {
 impl MetaClient {
     /// Connects to the cluster with these addresses (`host:port`, at least one). If `endpoint` knows no cluster, the
     /// first node that answers determines it.
-    ///
-    /// # Errors
-    /// Within about five seconds. `InvalidInput` for an invalid address. Otherwise the errors of all addresses, as
-    /// `Unavailable` unless all have the same kind.
+    /// Fails within about five seconds, with `InvalidInput` for an invalid address. Otherwise the error lists all
+    /// addresses, and is `Unavailable` unless all have the same kind.
     pub async fn connect(addrs: Vec<String>, endpoint: Endpoint) -> Result<MetaClient> {
         Self::connect_within(addrs, endpoint, CONNECT_DEADLINE).await
     }
@@ -193,13 +191,11 @@ impl MetaClient {
     }
 
     /// The connected cluster.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
     /// The endpoint for connections to other nodes of this cluster.
-    #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         self.endpoint.clone()
     }

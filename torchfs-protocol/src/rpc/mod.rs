@@ -66,30 +66,25 @@ mod store_message;
 mod store_test;
 mod transport;
 
-#[doc(hidden)]
 pub use crate::buffer_pool::limit_receive_buffers;
 pub use crate::payload::Payload;
 pub use authorization::Peer;
 pub use client_credentials::{CREDENTIALS_CHECK_INTERVAL, ClientCredentials};
 pub use endpoint::Endpoint;
 pub use expected_cluster::{ClusterRequest, ExpectedCluster};
-#[doc(hidden)]
 pub use founding::{confirm_no_authority, require_no_authority};
-#[doc(hidden)]
 pub use group_link::{cache_groups, connect_group};
 pub use joining::{are_outdated, authority_at, join, renew};
 pub use meta::{MetaClient, MetaService};
 pub use network::{Dialer, Listener, Socket, set_dialer};
-#[doc(hidden)]
 pub use peer_report::peer_report_of;
-pub use peers::{CLIENTS_LISTED_MAX, ConnectedClient, Introduction, PeerInfo, PeerKind, PeerList, VERSION};
-#[doc(hidden)]
-pub use peers::{ClientAccount, PeerReport};
+pub use peers::{
+    CLIENTS_LISTED_MAX, ClientAccount, ConnectedClient, Introduction, PeerInfo, PeerKind, PeerList, PeerReport, VERSION,
+};
 pub use plain_peers::PlainPeers;
 pub use pool::StorePool;
 pub use raft::{RaftClient, RaftService};
 pub use resolver::resolve;
-#[doc(hidden)]
 pub use secret_joining::join_with_secret;
 pub use security_settings::Security;
 pub use server::Server;

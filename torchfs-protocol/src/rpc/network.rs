@@ -69,13 +69,11 @@ pub trait Dialer: Debug + Send + Sync + 'static {
     async fn connect(&self, addr: SocketAddr) -> io::Result<Box<dyn Socket>>;
 
     /// Opens the port of a cache node. Other servers get their listener from their caller.
-    #[doc(hidden)]
     async fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
         Ok(Box::new(TcpListener::bind(addr).await?))
     }
 
     /// The local address from which this machine reaches another. An unspecified one stands for all local addresses.
-    #[doc(hidden)]
     fn local_ip(&self, remote: SocketAddr) -> io::Result<IpAddr> {
         let any: IpAddr = if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         // Connecting a datagram socket looks up the route, and sends nothing.

@@ -56,16 +56,12 @@ pub enum PeerKind {
 
 impl PeerInfo {
     /// Describes this process.
-    #[must_use]
     pub fn new(kind: PeerKind) -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
         PeerInfo { host, version: VERSION.to_owned(), kind, age_seconds: 0, unfinished_writes: 0 }
     }
 
     /// Refuses texts that are too long, for bounded memory.
-    ///
-    /// # Errors
-    /// `TooLarge`.
     fn check(&self, user: &str) -> Result<()> {
         let named = match &self.kind {
             PeerKind::Mount(text) | PeerKind::Program(text) => text.len(),
@@ -89,7 +85,6 @@ pub struct Introduction {
 
 impl Introduction {
     /// Introduces a process that was started now. Texts that are too long lose their beginning.
-    #[must_use]
     pub fn new(mut info: PeerInfo) -> Self {
         if let PeerKind::Mount(text) | PeerKind::Program(text) = &mut info.kind {
             let excess = text.len().saturating_sub(TEXT_BYTES_MAX);
@@ -151,7 +146,6 @@ pub struct PeerList {
 }
 
 /// For whom a [`ConnectedClient`] acts.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientAccount {
     /// The token in its certificate.
@@ -161,9 +155,9 @@ pub struct ClientAccount {
 }
 
 /// A [`PeerList`] with what that type has no room for.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerReport {
+    /// The connected peers.
     pub list: PeerList,
     /// One for each of the listed clients, in their order.
     pub accounts: Vec<ClientAccount>,
@@ -252,10 +246,7 @@ impl PeerEntry {
         self.refusal.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Lists the peer, or replaces what it said before.
-    ///
-    /// # Errors
-    /// `TooLarge` for long texts.
+    /// Lists the peer, or replaces what it said before. Fails with `TooLarge` for long texts.
     pub(super) fn introduce(&self, info: PeerInfo, user: String) -> Result<()> {
         info.check(&user)?;
         if let Some(addr) = self.addr {

@@ -43,7 +43,6 @@ impl PlainPeers {
     }
 
     /// The addresses of the machines, sorted.
-    #[must_use]
     pub fn list(&self) -> Vec<IpAddr> {
         self.0.lock().iter().filter(|(_, peer)| peer.is_listed()).map(|(addr, _)| *addr).collect()
     }

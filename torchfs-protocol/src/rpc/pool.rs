@@ -49,7 +49,6 @@ struct KnownNode {
 
 impl StorePool {
     /// Creates a pool for the nodes that `meta` knows.
-    #[must_use]
     pub fn new(meta: Arc<dyn MetaStore>, endpoint: Endpoint) -> Self {
         let received_bytes = Arc::new(InstanceCounter::new(&CLIENT_RECEIVED_BYTES));
         let (known, scope) = Default::default();

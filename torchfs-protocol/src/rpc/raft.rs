@@ -26,17 +26,14 @@ pub struct RaftClient {
 
 impl RaftClient {
     /// Creates a client for `host:port`.
-    #[must_use]
     pub fn new(addr: impl Into<String>, endpoint: Endpoint) -> Self {
         RaftClient { connection: Connection::new(addr.into(), Service::Raft, endpoint) }
     }
 
     /// Sends one message and waits for the answer. The message may arrive twice if the connection is lost meanwhile,
     /// which Raft allows.
-    ///
-    /// # Errors
-    /// `Timeout` at the deadline. `Unavailable`, at once, if the node cannot be reached or failed a moment ago. The
-    /// node's own error.
+    /// Fails with `Timeout` at the deadline, and at once with `Unavailable` if the node cannot be reached or failed a
+    /// moment ago.
     pub async fn call(&self, request: Payload, deadline: Duration) -> Result<Payload> {
         self.call_boxed(request, deadline).await
     }

@@ -28,9 +28,8 @@ static HOSTS: HostTable = HostTable::new(ask_system);
 type HostAnswer = Result<Vec<SocketAddr>>;
 
 /// Returns the socket addresses of `HOST:PORT`, in the order that the system prefers.
-///
-/// # Errors
-/// `InvalidInput` for an invalid address, `Unavailable` if the host is unknown or the name servers do not answer.
+/// Fails with `InvalidInput` for an invalid address, and `Unavailable` if the host is unknown or the name servers do
+/// not answer.
 pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>> {
     HOSTS.resolve(addr).await
 }

@@ -62,9 +62,7 @@ impl ResponseBudget {
     }
 
     /// Waits until there is memory for a response of at most `bytes`. Small responses need none.
-    ///
-    /// # Errors
-    /// If too many requests wait already.
+    /// Fails if too many requests wait already.
     pub(super) async fn reserve(&self, bytes: usize) -> Result<Option<ResponseRoom>, ServerError> {
         let units = (bytes / UNIT_BYTES).min(self.connection_units) as u32;
         if units == 0 {

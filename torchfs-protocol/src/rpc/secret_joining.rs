@@ -11,11 +11,8 @@ use futures::future::BoxFuture;
 
 /// Joins the cluster at these addresses. Returns the new credentials. A metadata node also gets the authority's key as
 /// text.
-///
-/// # Errors
-/// `PermissionDenied` if the metadata nodes have another secret or none, `Unavailable` if none of them answers or
-/// leads.
-#[doc(hidden)]
+/// Fails with `PermissionDenied` if the metadata nodes have another secret or none, and `Unavailable` if none of them
+/// answers or leads.
 pub fn join_with_secret<'a>(
     addrs: &'a [String],
     secret: &'a JoinSecret,

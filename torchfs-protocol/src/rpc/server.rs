@@ -91,7 +91,6 @@ struct Tasks {
 impl Server {
     /// Creates a server without services. While its cluster is unknown, metadata clients that know their cluster are
     /// refused, and all others are accepted.
-    #[must_use]
     pub fn new(endpoint: Endpoint) -> Self {
         Server { endpoint, ..Server::default() }
     }

@@ -40,10 +40,7 @@ impl ShardWriters {
         }
     }
 
-    /// Checks that the peer has written all these shards.
-    ///
-    /// # Errors
-    /// `PermissionDenied` that names the first other shard.
+    /// Checks that the peer has written all these shards. The error names the first other shard.
     pub(super) fn check_deletion(&self, shards: &[ShardId], peer: Peer) -> Result<()> {
         if peer == Peer::Plain {
             return Ok(());

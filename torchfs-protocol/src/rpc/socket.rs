@@ -15,25 +15,19 @@ use tokio::time::timeout;
 /// How long an address of a host may be silent before the next one is tried too.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(100);
 
-/// Checks that an address has the form `HOST:PORT`.
-///
-/// # Errors
-/// `InvalidInput` that describes the form.
+/// Checks that an address has the form `HOST:PORT`. The error describes the valid form.
 pub(super) fn check_addr(addr: &str) -> Result<()> {
     split_addr(addr).map(drop)
 }
 
 /// Whether only processes on the same machine reach an address, `HOST:PORT`.
-#[must_use]
 pub fn is_loopback(addr: &str) -> bool {
     let is_local_name = addr.rsplit_once(':').is_some_and(|(host, _)| host == "localhost");
     is_local_name || addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().to_canonical().is_loopback())
 }
 
 /// Connects to the first address of the host name that answers. `deadline` begins when the addresses are known.
-///
-/// # Errors
-/// `InvalidInput` for an invalid address, `Unavailable` if no address answers. Both name the address.
+/// Fails with `InvalidInput` for an invalid address, and `Unavailable` if no address answers. Both name the address.
 pub(super) fn connect(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<Box<dyn Socket>>> {
     Box::pin(async move {
         let candidates = resolve(addr).await?;

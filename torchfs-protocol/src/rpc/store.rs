@@ -55,7 +55,6 @@ macro_rules! answer {
 
 impl StoreClient {
     /// Creates a client for `host:port`.
-    #[must_use]
     pub fn new(addr: impl Into<String>, endpoint: Endpoint) -> Self {
         StoreClient::over(Connection::new(addr.into(), Service::Store, endpoint))
     }
@@ -77,16 +76,13 @@ impl StoreClient {
     }
 
     /// `host:port`.
-    #[must_use]
     pub fn addr(&self) -> &str {
         self.requests.first().addr()
     }
 
     /// Connects now instead of with the first request.
-    ///
-    /// # Errors
-    /// `Unavailable` if the node cannot be reached or failed a moment ago, `Protocol` if it is no storage node,
-    /// `WrongCluster` if it belongs to another cluster.
+    /// Fails with `Unavailable` if the node cannot be reached or failed a moment ago, `Protocol` if it is no storage
+    /// node, and `WrongCluster` if it belongs to another cluster.
     pub async fn connect(&self) -> Result<()> {
         self.connect_boxed().await
     }
@@ -145,9 +141,7 @@ impl StoreClient {
     }
 
     /// Returns the progress of the node's scrub, or starts a full pass.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if only administrators may do that.
+    /// Fails with `PermissionDenied` if only administrators may do that.
     pub async fn scrub(&self, request: ScrubRequest) -> Result<ScrubStatus> {
         self.scrub_boxed(request).await
     }

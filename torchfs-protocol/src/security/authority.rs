@@ -76,9 +76,6 @@ impl fmt::Debug for CertificateAuthority {
 
 impl CertificateAuthority {
     /// Creates the authority of a new cluster.
-    ///
-    /// # Errors
-    /// `Io` if the system has no random numbers.
     pub fn create(cluster: ClusterId) -> Result<Self> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = authority_params(cluster);
@@ -88,9 +85,7 @@ impl CertificateAuthority {
     }
 
     /// Creates an authority that replaces this one. The certificates of both are valid.
-    ///
-    /// # Errors
-    /// `Conflict` if this one still replaces another, `Io` if the system has no random numbers.
+    /// Fails with `Conflict` if this one still replaces another.
     pub fn successor(&self) -> Result<Self> {
         if self.certificates.bridge().is_some() {
             return Err(Error::new(ErrorKind::Conflict, "the certificate authority is already being replaced"));
@@ -103,41 +98,33 @@ impl CertificateAuthority {
     }
 
     /// The same authority without trust in the one that it replaced.
-    #[must_use]
     pub fn without_previous(self) -> Self {
         CertificateAuthority { certificates: self.certificates.without_previous(), ..self }
     }
 
     /// The cluster whose certificates it issues.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
     /// Its own certificate, with which all others are verified.
-    #[must_use]
     pub fn certificate(&self) -> &CertificateDer<'static> {
         self.certificates.current()
     }
 
     /// Its own certificate, and those of a replacement.
-    #[must_use]
     pub fn certificates(&self) -> &AuthorityCertificates {
         &self.certificates
     }
 
     /// Certificate and private key as text. The owner of this text can do anything in the cluster.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         let mut parts: Vec<(&str, &[u8])> = self.certificates.parts().map(|der| (CERTIFICATE_TAG, &der[..])).collect();
         parts.push((PRIVATE_KEY_TAG, self.key.serialized_der()));
         pem_text(&parts)
     }
 
-    /// Parses the text that [`CertificateAuthority::to_pem`] returns.
-    ///
-    /// # Errors
-    /// `Corrupt` if the text is damaged.
+    /// Parses the text that [`CertificateAuthority::to_pem`] returns. Fails with `Corrupt` if the text is damaged.
     pub fn from_pem(text: &str) -> Result<Self> {
         let damaged = || Error::new(ErrorKind::Corrupt, "the key of the certificate authority is damaged");
         let parts = pem::parse_many(text).map_err(|_| damaged())?;
@@ -153,7 +140,6 @@ impl CertificateAuthority {
 
     /// The secret with which another metadata node of a new cluster gets its first certificate, from any node that has
     /// the authority. No quorum can store tokens at that time. The token's id is [`TokenId::NONE`].
-    #[must_use]
     pub fn founding_secret(&self, node: MetaId) -> TokenSecret {
         let key = blake3::derive_key(FOUNDING_SECRET_CONTEXT, self.key.serialized_der());
         let mut secret = [0; 16];
@@ -169,9 +155,7 @@ impl CertificateAuthority {
     }
 
     /// Issues a certificate for the owner of a key. It is valid for a year.
-    ///
-    /// # Errors
-    /// `InvalidInput` if the key is not a point on P-256.
+    /// Fails with `InvalidInput` if the key is not a point on P-256.
     pub fn issue(&self, subject: &Subject, key: &PublicKey) -> Result<CertificateDer<'static>> {
         self.issue_from(subject, key, SystemTime::now())
     }
@@ -188,10 +172,7 @@ impl CertificateAuthority {
 
     /// As [`CertificateAuthority::issue`], for a client whose token has a scope. The certificate names its
     /// directories, because a restore from a backup may lose them.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a key of another kind.
-    #[doc(hidden)]
+    /// Fails with `InvalidInput` for a key of another kind.
     pub fn issue_scoped(
         &self,
         subject: &Subject,

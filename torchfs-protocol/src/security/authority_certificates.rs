@@ -26,10 +26,7 @@ impl AuthorityCertificates {
         AuthorityCertificates::new(self.0[0].clone())
     }
 
-    /// Parses one certificate, or the three of a replacement.
-    ///
-    /// # Errors
-    /// `Protocol` for anything else.
+    /// Parses one certificate, or the three of a replacement. Fails with `Protocol` for anything else.
     pub fn from_der(bytes: &[u8]) -> Result<Self> {
         let damaged = || Error::new(ErrorKind::Protocol, "these are not the certificates of a TorchFS cluster");
         AuthorityCertificates::of_parts(split(bytes).ok_or_else(damaged)?).ok_or_else(damaged)
@@ -40,7 +37,6 @@ impl AuthorityCertificates {
     }
 
     /// All certificates in DER format, one after the other.
-    #[must_use]
     pub fn to_der(&self) -> Vec<u8> {
         self.0.iter().flat_map(|certificate| certificate.iter().copied()).collect()
     }
@@ -50,31 +46,26 @@ impl AuthorityCertificates {
     }
 
     /// The certificate of the authority that issues certificates now.
-    #[must_use]
     pub fn current(&self) -> &CertificateDer<'static> {
         &self.0[0]
     }
 
     /// The authorities whose certificates are accepted.
-    #[must_use]
     pub fn trusted(&self) -> &[CertificateDer<'static>] {
         &self.0[..self.0.len().min(2)]
     }
 
     /// The bridge, during a replacement.
-    #[must_use]
     pub fn bridge(&self) -> Option<&CertificateDer<'static>> {
         self.0.get(2)
     }
 
     /// Finds a trusted authority.
-    #[must_use]
     pub fn find(&self, fingerprint: AuthorityFingerprint) -> Option<&CertificateDer<'static>> {
         self.trusted().iter().find(|certificate| AuthorityFingerprint::of(certificate) == fingerprint)
     }
 
     /// Whether both are of the same cluster: they trust a common authority.
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.trusted().iter().any(|certificate| other.trusted().contains(certificate))
     }
@@ -87,7 +78,6 @@ pub struct AuthorityFingerprint(pub u128);
 
 impl AuthorityFingerprint {
     /// Computes the fingerprint of an authority's certificate.
-    #[must_use]
     pub fn of(certificate: &[u8]) -> Self {
         let mut hash = [0; 16];
         blake3::Hasher::new().update(certificate).finalize_xof().fill(&mut hash);

@@ -59,7 +59,6 @@ pub struct ClusterContext {
 
 impl ClusterContext {
     /// Whether the cluster has ended without being chosen, so that the next new one becomes the default.
-    #[must_use]
     pub fn is_last_choice(&self) -> bool {
         self.is_stopped && !self.is_chosen
     }
@@ -75,9 +74,6 @@ struct UpMark {
 
 impl Keyring {
     /// The known clusters with addresses, the default first: the one saved or chosen last.
-    ///
-    /// # Errors
-    /// If the directory cannot be read.
     pub fn contexts(&self) -> Result<Vec<ClusterContext>> {
         Ok(self.saved_contexts()?.into_iter().map(|(_, context)| context).collect())
     }
@@ -105,9 +101,6 @@ impl Keyring {
     }
 
     /// Saves a cluster without TLS, which becomes the default. Other clusters lose its addresses.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn save_plain(&self, cluster: ClusterId, metadata_addrs: &[String]) -> Result<()> {
         private_dir::make_private(self.directory())?;
         self.release_addrs(cluster, metadata_addrs)?;
@@ -117,10 +110,6 @@ impl Keyring {
 
     /// Saves the cluster of `torchfs up` and [marks it](Keyring::mark_running). It becomes the default if there is none,
     /// or if that is a [last choice](ClusterContext::is_last_choice) and this cluster was no spare before.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
-    #[doc(hidden)]
     pub fn save_running(
         &self,
         cluster: ClusterId,
@@ -164,9 +153,6 @@ impl Keyring {
     }
 
     /// Makes a known cluster the default, also if it is stopped.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn make_default(&self, context: &ClusterContext) -> Result<()> {
         self.put_first(context)?;
         self.mark_chosen(context.cluster)
@@ -188,9 +174,6 @@ impl Keyring {
     }
 
     /// Deletes the credentials and addresses of a cluster.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn forget(&self, cluster: ClusterId) -> Result<()> {
         ["pem", PLAIN, UP, NODES_SUFFIX].into_iter().try_for_each(|suffix| self.remove(cluster, suffix))
     }
@@ -201,9 +184,6 @@ impl Keyring {
 
     /// Marks a cluster as running until the returned file is closed. Blocks the thread for a moment if a command checks
     /// the mark.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     #[expect(clippy::disallowed_methods, reason = "the caller is a thread that may block")]
     pub fn mark_running(&self, cluster: ClusterId, data_dir: &Path) -> Result<File> {
         let path = self.file(cluster, UP);

@@ -20,23 +20,17 @@ pub struct PendingKey(KeyPair);
 
 impl PendingKey {
     /// Generates a key.
-    ///
-    /// # Errors
-    /// `Io` if the system has no random numbers.
     pub fn generate() -> Result<Self> {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(PendingKey).map_err(failed)
     }
 
     /// The key to send to the authority.
-    #[must_use]
     pub fn public_key(&self) -> PublicKey {
         PublicKey(self.0.der_bytes().to_vec())
     }
 
     /// Combines the key with the certificate that the authority issued for it.
-    ///
-    /// # Errors
-    /// `Protocol` if the authority did not issue the certificate.
+    /// Fails with `Protocol` if the authority did not issue the certificate.
     pub fn certified(self, certificate: Vec<u8>, authority: &[u8]) -> Result<TlsCredentials> {
         TlsCredentials::new(certificate.into(), AuthorityCertificates::from_der(authority)?, self.0.serialize_der())
     }
@@ -65,9 +59,6 @@ impl TlsCredentials {
     }
 
     /// Issues credentials to a holder in this process.
-    ///
-    /// # Errors
-    /// `Io` if the system has no random numbers.
     pub fn issued_by(authority: &CertificateAuthority, subject: &Subject) -> Result<Self> {
         let key = PendingKey::generate()?;
         let certificate = authority.issue(subject, &key.public_key())?;
@@ -75,20 +66,16 @@ impl TlsCredentials {
     }
 
     /// The holder.
-    #[must_use]
     pub fn subject(&self) -> &Subject {
         &self.subject
     }
 
     /// Whether the holder is a client whose token has a scope.
-    #[doc(hidden)]
-    #[must_use]
     pub fn is_scoped(&self) -> bool {
         CertificateId::of(&self.certificate).is_scoped()
     }
 
     /// Whether a third of the certificate's lifetime is over, so that it has to be renewed.
-    #[must_use]
     pub fn needs_renewal(&self) -> bool {
         UnixTime::now().as_secs() + (CERTIFICATE_LIFETIME * 2 / 3).as_secs() > self.expires.as_secs()
     }
@@ -99,7 +86,6 @@ impl TlsCredentials {
     }
 
     /// The certificates of the authority.
-    #[must_use]
     pub fn authority(&self) -> &AuthorityCertificates {
         &self.authority
     }
@@ -114,7 +100,6 @@ impl TlsCredentials {
     }
 
     /// Certificate, authority and private key in PEM format.
-    #[must_use]
     pub fn to_pem(&self) -> String {
         let certificates = [&self.certificate].into_iter().chain(self.authority.parts());
         let mut parts: Vec<(&str, &[u8])> = certificates.map(|der| (CERTIFICATE_TAG, &der[..])).collect();
@@ -122,10 +107,7 @@ impl TlsCredentials {
         pem_text(&parts)
     }
 
-    /// Parses the text that [`TlsCredentials::to_pem`] returns.
-    ///
-    /// # Errors
-    /// `Corrupt` if the text is damaged.
+    /// Parses the text that [`TlsCredentials::to_pem`] returns. Fails with `Corrupt` if the text is damaged.
     pub fn from_pem(text: &str) -> Result<Self> {
         let damaged = || Error::new(ErrorKind::Corrupt, "the credentials are damaged");
         let parts = pem::parse_many(text).map_err(|_| damaged())?;
@@ -135,19 +117,13 @@ impl TlsCredentials {
         TlsCredentials::new(certificate.contents().to_vec().into(), authority, key.contents().to_vec())
     }
 
-    /// Reads credentials from a file; `None` if it does not exist.
-    ///
-    /// # Errors
-    /// `Corrupt` if the file is damaged, and errors of the disk. Each names the file.
+    /// Reads credentials from a file; `None` if it does not exist. Fails with `Corrupt` if the file is damaged.
     pub fn load(path: &Path) -> Result<Option<Self>> {
         let credentials = private_dir::read_text(path)?.map(|text| Self::from_pem(&text));
         credentials.transpose().map_err(|error| error.context(path.display()))
     }
 
     /// Writes the credentials to a file that only its owner can read. An existing file is replaced in one step.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn save(&self, path: &Path) -> Result<()> {
         private_dir::replace_file(path, &path.with_extension("new"), self.to_pem().as_bytes())
     }

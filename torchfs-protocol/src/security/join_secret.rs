@@ -23,7 +23,6 @@ const FILE_BYTES_MAX: usize = 4096;
 const KEY_CONTEXT: &str = "torchfs 2026-12 secret that admits machines";
 
 /// The keys that are derived from the text of a secret.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct JoinSecret {
     /// Of the text as its file has it. The token `admin-secret` stems from it.
@@ -33,7 +32,6 @@ pub struct JoinSecret {
 }
 
 /// The secrets with which a metadata node admits others.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct JoinSecrets {
     /// Admits administrators and metadata nodes.
@@ -47,7 +45,6 @@ pub struct JoinSecrets {
 pub(crate) struct SecretProof(pub(crate) [u8; 32]);
 
 /// A request for a certificate by a holder of a secret.
-#[doc(hidden)]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SecretJoinRequest {
     /// The role to get.
@@ -58,7 +55,6 @@ pub struct SecretJoinRequest {
 }
 
 /// The answer to a [`SecretJoinRequest`].
-#[doc(hidden)]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SecretJoinReply {
     reply: JoinReply,
@@ -66,10 +62,7 @@ pub struct SecretJoinReply {
 }
 
 impl JoinSecret {
-    /// Reads a secret from a file.
-    ///
-    /// # Errors
-    /// `InvalidInput` if it is too short, too long or no text, and errors of the disk. Each names the file.
+    /// Reads a secret from a file. Fails with `InvalidInput` if it is too short, too long or no text.
     pub fn load(path: &Path) -> Result<Self> {
         let mut bytes = Vec::new();
         // The file may be a pipe or a device, which has no size.
@@ -107,7 +100,6 @@ impl JoinSecret {
     }
 
     /// The token of all administrators that this secret admits to a cluster.
-    #[must_use]
     pub fn admin_token(&self, cluster: ClusterId) -> TokenId {
         let SecretProof([a, b, c, d, ..]) = self.prove(&[b"token", &cluster.0.to_le_bytes()]);
         TokenId(u32::from_le_bytes([a, b, c, d]).max(1))
@@ -120,13 +112,11 @@ impl JoinSecret {
     }
 
     /// Whether a holder of this secret made the request for the authority with this certificate.
-    #[must_use]
     pub fn has_made(&self, request: &SecretJoinRequest, authority: &[u8]) -> bool {
         self.request(authority, request.role, request.key.clone()).proof == request.proof
     }
 
     /// Adds the proof of the metadata node to its answer.
-    #[must_use]
     pub fn reply(&self, request: &SecretJoinRequest, reply: JoinReply) -> SecretJoinReply {
         let authority_pem = reply.authority_pem.as_deref().unwrap_or_default().as_bytes();
         let proof = self.prove(&[b"reply", &request.proof.0, &reply.certificate, &reply.authority, authority_pem]);

@@ -37,9 +37,6 @@ pub struct KnownCluster {
 
 impl KnownCluster {
     /// Issues administrator's credentials to a user who has the cluster's authority.
-    ///
-    /// # Errors
-    /// `Io` if the system has no random numbers.
     pub fn administered(authority: &CertificateAuthority, metadata_addrs: Vec<String>) -> Result<Self> {
         let subject = Subject { cluster: authority.cluster(), role: Role::Admin, token: TokenId::NONE };
         Ok(KnownCluster { credentials: TlsCredentials::issued_by(authority, &subject)?, metadata_addrs })
@@ -48,9 +45,7 @@ impl KnownCluster {
 
 impl Keyring {
     /// The keyring of the current user: the directory in `$TORCHFS_CREDENTIALS`, or `~/.config/torchfs`.
-    ///
-    /// # Errors
-    /// `NotFound` if the user has no home directory.
+    /// Fails with `NotFound` if the user has no home directory.
     pub fn of_user() -> Result<Self> {
         if let Some(directory) = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
             return Ok(Keyring::at(directory));
@@ -64,21 +59,16 @@ impl Keyring {
     }
 
     /// The keyring in this directory, which need not exist yet.
-    #[must_use]
     pub fn at(directory: impl Into<PathBuf>) -> Self {
         Keyring { directory: directory.into() }
     }
 
     /// The directory.
-    #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
     /// The known clusters, the last one saved first. Damaged files are skipped with a warning.
-    ///
-    /// # Errors
-    /// If the directory cannot be read.
     pub fn clusters(&self) -> Result<Vec<KnownCluster>> {
         let mut found = self.saved_clusters()?;
         found.sort_by_key(|(saved, _)| std::cmp::Reverse(*saved));
@@ -106,9 +96,6 @@ impl Keyring {
     }
 
     /// Saves access to a cluster. Other clusters lose its addresses, because their nodes are no longer there.
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn save(&self, cluster: &KnownCluster) -> Result<PathBuf> {
         private_dir::make_private(&self.directory)?;
         let id = cluster.credentials.subject().cluster;
@@ -118,9 +105,6 @@ impl Keyring {
     }
 
     /// Saves access to a cluster like [`Keyring::save`]. A known cluster keeps its place in [`Keyring::clusters`].
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub fn renew(&self, cluster: &KnownCluster) -> Result<()> {
         if !self.path(cluster).exists() {
             return self.save(cluster).map(drop);
@@ -130,9 +114,6 @@ impl Keyring {
     }
 
     /// Replaces the credentials or addresses of a known cluster, which keeps its place in [`Keyring::clusters`].
-    ///
-    /// # Errors
-    /// Errors of the disk, which name the file.
     pub(crate) fn update(&self, cluster: &KnownCluster) -> Result<()> {
         let path = self.path(cluster);
         let saved = path.metadata().and_then(|metadata| metadata.modified()).io(|| path.display().to_string())?;

@@ -26,7 +26,6 @@ pub use contexts::ClusterContext;
 pub use credentials::{PendingKey, TlsCredentials};
 pub use join::{JoinReply, JoinRequest, JoinToken};
 pub(crate) use join_secret::SecretProof;
-#[doc(hidden)]
 pub use join_secret::{JoinSecret, JoinSecrets, SecretJoinReply, SecretJoinRequest};
 pub use keyring::{Keyring, KnownCluster};
 pub use saved_addrs::SavedAddrs;

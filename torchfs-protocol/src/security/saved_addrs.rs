@@ -57,22 +57,17 @@ impl AddrLists {
 
 impl SavedAddrs {
     /// The addresses in a file, for a node that was started with the `given` ones.
-    #[must_use]
     pub fn in_file(file: PathBuf, given: Vec<String>) -> Self {
         SavedAddrs { file, given, keyring: None }
     }
 
     /// The addresses in a keyring, for a client that was started with the `given` ones.
-    #[must_use]
     pub fn in_keyring(keyring: Keyring, cluster: ClusterId, given: Vec<String>) -> Self {
         SavedAddrs { file: keyring.file(cluster, NODES_SUFFIX), given, keyring: Some((keyring, cluster)) }
     }
 
     /// The addresses to start with: the saved ones and the given ones. Only the given ones if none of them is known,
     /// because they may mean another cluster.
-    ///
-    /// # Errors
-    /// If the file cannot be read.
     pub fn for_start(&self) -> Result<Vec<String>> {
         let lists = AddrLists::read(&self.file)?.filter(|lists| lists.knows_any(&self.given)).unwrap_or_default();
         Ok(union(&lists.present, &self.given))

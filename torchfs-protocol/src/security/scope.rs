@@ -22,8 +22,6 @@ pub struct TokenDescription {
 
 impl TokenDescription {
     /// Creates a description.
-    #[doc(hidden)]
-    #[must_use]
     pub fn new(name: Option<String>, scope: Vec<ScopeDirectory>) -> Self {
         TokenDescription { name, scope }
     }
@@ -45,15 +43,11 @@ pub struct ScopeDirectory {
 
 impl ScopeDirectory {
     /// A directory that clients may read.
-    #[doc(hidden)]
-    #[must_use]
     pub fn readable(ino: InodeId, path: String) -> Self {
         ScopeDirectory { ino, path, is_writable: false, is_removed: false }
     }
 
     /// A directory that clients may read and change.
-    #[doc(hidden)]
-    #[must_use]
     pub fn writable(ino: InodeId, path: String) -> Self {
         ScopeDirectory { ino, path, is_writable: true, is_removed: false }
     }

@@ -16,7 +16,6 @@ impl SeenCertificates {
     }
 
     /// Each token with the role of its latest certificate.
-    #[must_use]
     pub fn tokens(&self) -> BTreeMap<TokenId, Role> {
         self.0.lock().clone()
     }

@@ -24,13 +24,11 @@ impl TokenId {
     pub const NONE: TokenId = TokenId(0);
 
     /// The token of a storage node that joined without one: the first 8 digits of the node's id.
-    #[must_use]
     pub fn of_node(uuid: NodeUuid) -> Self {
         TokenId((uuid.0 >> 96) as u32)
     }
 
     /// Returns a random id.
-    #[must_use]
     pub fn random() -> Self {
         TokenId(rand::random_range(1..=u32::MAX))
     }
@@ -73,7 +71,6 @@ pub struct CertificateId {
 
 impl CertificateId {
     /// Computes the id of a certificate in DER format.
-    #[must_use]
     pub fn of(certificate: &[u8]) -> Self {
         let mut hash = [0; 16];
         blake3::Hasher::new().update(certificate).finalize_xof().fill(&mut hash);

@@ -96,10 +96,7 @@ impl std::fmt::Debug for TlsConfig {
 }
 
 impl TlsConfig {
-    /// Creates the settings of a holder of credentials.
-    ///
-    /// # Errors
-    /// `Corrupt` if the credentials cannot be used.
+    /// Creates the settings of a holder of credentials. Fails with `Corrupt` if the credentials cannot be used.
     pub fn new(credentials: TlsCredentials, encryption: Encryption) -> Result<Self> {
         let builder = client_builder(credentials.authority())?;
         let client = builder.with_client_auth_cert(credentials.chain(), credentials.private_key()).map_err(invalid)?;
@@ -120,9 +117,7 @@ impl TlsConfig {
     }
 
     /// Creates the settings of a machine without a certificate, which may only ask for one.
-    ///
-    /// # Errors
-    /// `Protocol` if this is not the certificate of an authority.
+    /// Fails with `Protocol` if this is not the certificate of an authority.
     pub fn joining(authority: CertificateDer<'static>) -> Result<Self> {
         let authority = AuthorityCertificates::new(authority);
         let names = EndEntityCert::try_from(authority.current()).ok();
@@ -135,13 +130,11 @@ impl TlsConfig {
     }
 
     /// The certificates of the cluster's authority.
-    #[must_use]
     pub fn authority(&self) -> &AuthorityCertificates {
         &self.authority
     }
 
     /// The credentials of this process; `None` for a machine that is joining.
-    #[must_use]
     pub fn credentials(&self) -> Option<&TlsCredentials> {
         self.credentials.as_ref()
     }

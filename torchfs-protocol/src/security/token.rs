@@ -32,7 +32,6 @@ pub enum TokenGrant {
 impl TokenGrant {
     /// The role that a machine gets when it asks for `wanted`; `None` if the token is for another kind of machine. The
     /// token decides what a client may do, so clients need not know it.
-    #[must_use]
     pub fn role_for(self, wanted: Role) -> Option<Role> {
         match (self, wanted) {
             (TokenGrant::Meta, Role::Meta(_)) | (TokenGrant::Store, Role::Store(_)) => Some(wanted),
@@ -43,7 +42,6 @@ impl TokenGrant {
     }
 
     /// Whether the token works once.
-    #[must_use]
     pub fn is_single_use(self) -> bool {
         !matches!(self, TokenGrant::Client(_))
     }
@@ -68,7 +66,6 @@ pub struct TokenSecretHash([u8; 32]);
 
 impl TokenSecretHash {
     /// Computes the hash of a secret.
-    #[must_use]
     pub fn of(secret: &TokenSecret) -> Self {
         TokenSecretHash(blake3::hash(&secret.0).into())
     }
@@ -95,7 +92,6 @@ pub struct NewToken {
 
 impl NewToken {
     /// Creates a token with a random id and secret.
-    #[must_use]
     pub fn generate(grant: TokenGrant, lifetime: Duration) -> (NewToken, TokenSecret) {
         let secret = TokenSecret(rand::random());
         (NewToken { id: TokenId::random(), secret: TokenSecretHash::of(&secret), grant, lifetime }, secret)
@@ -163,7 +159,6 @@ pub struct TokenRecord {
 
 impl TokenRecord {
     /// Creates the record of a new token.
-    #[must_use]
     pub fn new(token: &NewToken, now: Timestamp) -> Self {
         let NewToken { secret, grant, lifetime, .. } = *token;
         let expires = now.plus(lifetime);
@@ -172,9 +167,6 @@ impl TokenRecord {
 
     /// Checks that a machine knows the secret, and that the token is of the right kind. Returns the role that the
     /// machine gets.
-    ///
-    /// # Errors
-    /// `PermissionDenied`.
     pub fn check(&self, id: TokenId, secret: &TokenSecret, role: Role) -> Result<Role> {
         // The comparison of hashes takes the same time for all secrets.
         if blake3::hash(&secret.0) != self.secret.0 {
@@ -190,9 +182,7 @@ impl TokenRecord {
     }
 
     /// Records that a key gets a certificate.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if the token was revoked, has expired or was already used.
+    /// Fails with `PermissionDenied` if the token was revoked, has expired or was already used.
     pub fn note_use(&mut self, id: TokenId, key: &PublicKey, now: Timestamp) -> Result<()> {
         self.check_not_revoked(id)?;
         let advice = format!("create another one with 'torchfs token create {}'", self.grant);
@@ -211,10 +201,7 @@ impl TokenRecord {
         Ok(())
     }
 
-    /// Records that a certificate of this token is renewed.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if the token was revoked.
+    /// Records that a certificate of this token is renewed. Fails with `PermissionDenied` if the token was revoked.
     pub fn note_renewal(&mut self, id: TokenId, now: Timestamp) -> Result<()> {
         self.check_not_revoked(id)?;
         self.last_used = Some(now);
@@ -227,20 +214,17 @@ impl TokenRecord {
     }
 
     /// Whether the token was revoked.
-    #[must_use]
     pub fn is_revoked(&self) -> bool {
         self.revoked.is_some()
     }
 
     /// Whether neither the token nor any of its certificates can be valid any more.
-    #[must_use]
     pub fn is_obsolete(&self, now: Timestamp) -> bool {
         let certified = self.last_used.map(|used| used.plus(CERTIFICATE_LIFETIME + TOKEN_EXPIRY_MARGIN));
         now > certified.unwrap_or(self.created).max(self.expires)
     }
 
     /// The token without its secret.
-    #[must_use]
     pub fn listed(&self, id: TokenId) -> Token {
         let TokenRecord { grant, created, expires, uses, last_used, .. } = *self;
         Token { id, grant, created, expires, uses, last_used }
@@ -253,7 +237,6 @@ impl TokenRecord {
 
 impl SecurityState {
     /// Describes these access rules and tokens.
-    #[must_use]
     pub fn new(allows_plain: bool, records: impl IntoIterator<Item = (TokenId, TokenRecord)>) -> Self {
         let mut state =
             SecurityState { allows_plain, revoked: BTreeSet::new(), tokens: Vec::new(), plain_peers: Vec::new() };
@@ -272,7 +255,6 @@ impl SecurityState {
     /// token by themselves.
     ///
     /// The list then includes [`TokenId::NONE`], the access of the metadata nodes and their users.
-    #[must_use]
     pub fn lists_all_access(&self) -> bool {
         self.tokens.iter().any(|token| token.id == TokenId::NONE)
     }
@@ -285,7 +267,6 @@ impl SecurityState {
 }
 
 /// The error for a token without a record. It is also the error for a wrong secret, which reveals no valid ids.
-#[must_use]
 pub fn unknown_token(id: TokenId) -> Error {
     let message = format!("the cluster does not know token {id}: copy the whole token, or create another one");
     Error::new(ErrorKind::PermissionDenied, message)

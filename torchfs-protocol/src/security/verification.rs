@@ -7,10 +7,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 /// Checks that the authority issued the certificate, whatever its age. Returns the holder, and when the certificate
-/// expires.
-///
-/// # Errors
-/// `Protocol` if it did not, or if this release does not know the kind of holder.
+/// expires. Fails with `Protocol` if it did not, or if this release does not know the kind of holder.
 pub(super) fn verify(certificate: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Result<(Subject, UnixTime)> {
     let invalid =
         |error: webpki::Error| Error::new(ErrorKind::Protocol, format!("the certificate is invalid: {error}"));

@@ -70,7 +70,6 @@ struct FaultState {
 
 impl FaultyStore {
     /// Creates a store without faults.
-    #[must_use]
     pub fn new(inner: Arc<dyn ShardStore>) -> Self {
         FaultyStore { inner, state: Mutex::default() }
     }

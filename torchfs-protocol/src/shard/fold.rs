@@ -13,15 +13,12 @@ use crate::settings::SHARD_BYTES_MAX;
 use bytes::Bytes;
 
 /// The length of a fold.
-#[doc(hidden)]
 pub const FOLD_BYTES: usize = 127 * 16;
 
 /// Words are computed in halves, for which the compiler uses vector instructions.
 const HALVES: usize = FOLD_BYTES / 8;
 
 /// Folds a shard, which counts as padded with zeros to the `shard_bytes` of its stripe.
-#[doc(hidden)]
-#[must_use]
 pub fn fold_shard(shard: &[u8], shard_bytes: usize) -> Vec<u8> {
     let (pages, rest) = shard.as_chunks();
     let mut remainder = [0; HALVES + 2];

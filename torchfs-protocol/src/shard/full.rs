@@ -11,7 +11,6 @@ const NAMED_MAX: usize = 6;
 const ADVICE: &str = "free space or add a storage node: 'torchfs df' shows what files and snapshots take";
 
 /// The error of a node without space for a shard.
-#[must_use]
 pub fn node_is_full(used_bytes: u64, capacity_bytes: u64) -> Error {
     if capacity_bytes == 0 {
         return Error::new(ErrorKind::NoSpace, "accepts no writes, see its log");
@@ -23,13 +22,11 @@ pub fn node_is_full(used_bytes: u64, capacity_bytes: u64) -> Error {
 
 /// The leader's answer to a write that should wait for space. Clients recognise it by its text, which therefore never
 /// changes.
-#[must_use]
 pub fn space_is_being_freed() -> Error {
     Error::busy("the storage nodes are full, and the space of deleted files is being freed")
 }
 
 /// The error for a stripe without space: why each node has not stored a shard.
-#[must_use]
 pub fn no_space(nodes: impl IntoIterator<Item = (NodeId, Error)>) -> Error {
     let each: Vec<String> = nodes.into_iter().map(|(node, error)| format!("storage node {node}: {error}")).collect();
     let more = each.len().saturating_sub(NAMED_MAX);

@@ -7,7 +7,6 @@ use crate::integrity::{ReadKey, ShardHash};
 use serde::{Deserialize, Serialize};
 
 /// A read that a store answers only if the key fits.
-#[doc(hidden)]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct KeyedRead {
     /// Blocks, proven chunks or block hashes.
@@ -17,8 +16,6 @@ pub struct KeyedRead {
 }
 
 /// The error of [`ShardStore::put_without_replacing`] for a shard that is damaged.
-#[doc(hidden)]
-#[must_use]
 pub fn damaged_shard_exists(shard: ShardId) -> Error {
     Error::new(ErrorKind::Exists, format!("shard {shard} is here and damaged; only repair replaces it"))
 }

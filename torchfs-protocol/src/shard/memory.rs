@@ -43,19 +43,16 @@ impl Default for MemoryStore {
 
 impl MemoryStore {
     /// Creates a store with a capacity of `capacity_bytes`.
-    #[must_use]
     pub fn with_capacity(capacity_bytes: u64) -> Self {
         MemoryStore { capacity_bytes, shards: Mutex::default() }
     }
 
     /// Size of all shards.
-    #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.shards.lock().values().map(|held| held.data.len() as u64).sum()
     }
 
     /// The ids of all shards, in ascending order.
-    #[must_use]
     pub fn held(&self) -> Vec<ShardId> {
         self.shards.lock().keys().copied().collect()
     }
@@ -214,7 +211,6 @@ struct MemoryNode {
 
 impl MemoryStores {
     /// Nodes 1 to `count`, each an empty [`MemoryStore`] without a limit.
-    #[must_use]
     pub fn with_nodes(count: u32) -> Self {
         let stores = MemoryStores::default();
         for node in 1..=count {
@@ -243,7 +239,6 @@ impl MemoryStores {
     }
 
     /// The reachable nodes, in ascending order.
-    #[must_use]
     pub fn reachable(&self) -> Vec<NodeId> {
         self.nodes.lock().iter().filter(|(_, node)| node.reachable).map(|(&id, _)| id).collect()
     }

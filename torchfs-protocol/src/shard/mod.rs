@@ -15,10 +15,8 @@ pub mod memory;
 mod proven;
 mod scrub;
 
-#[doc(hidden)]
 pub use fold::{FOLD_BYTES, fold_shard};
 pub use full::{no_space, node_is_full, space_is_being_freed};
-#[doc(hidden)]
 pub use keyed::{KeyedRead, damaged_shard_exists};
 pub use proven::error_of_proven_read;
 pub use scrub::{ScrubControl, ScrubRequest, ScrubStatus};
@@ -109,7 +107,6 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     /// that is missing, or too damaged to tell its hash, gives its usual error with any key.
     ///
     /// The default reads each shard whole, so a wrapper should pass the call on.
-    #[doc(hidden)]
     async fn get_with_keys(&self, reads: Vec<KeyedRead>) -> Result<Vec<Result<ShardBlocks>>> {
         let mut answers = Vec::with_capacity(reads.len());
         for read in reads {
@@ -119,7 +116,6 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     }
 
     /// [`ShardStore::put`] for clients with a scope. A damaged shard is `Exists`, where `put` may replace it.
-    #[doc(hidden)]
     async fn put_without_replacing(&self, shard: ShardId, data: Payload, checksums: Vec<u32>) -> Result<()> {
         keyed::check_undamaged(self, shard).await?;
         self.put(shard, data, checksums).await
@@ -129,7 +125,6 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     /// hashes to its scrub.
     ///
     /// The default drops the hashes, so a wrapper should pass the call on.
-    #[doc(hidden)]
     async fn put_hashed(&self, shard: ShardId, data: Payload, pages: PageDigests) -> Result<()> {
         let checksums = pages.block_checksums(data.len());
         self.put(shard, data, checksums).await
@@ -138,7 +133,6 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
     /// Returns [`fold_shard`] of a whole shard.
     ///
     /// The default reads the shard with `get`, so a wrapper should pass the call on.
-    #[doc(hidden)]
     async fn get_fold(&self, shard: ShardId, shard_bytes: u32) -> Result<Bytes> {
         fold::read_and_fold(self, shard, shard_bytes).await
     }
@@ -150,10 +144,9 @@ pub trait ShardStore: Debug + Send + Sync + 'static {
 #[async_trait]
 pub trait ShardStores: Debug + Send + Sync + 'static {
     /// Returns the node's store.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), naming the node, if it is down, unreachable or unknown. A node
-    /// that is down may be silent for [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE), another one for
+    /// Fails with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), naming the node, if it is down,
+    /// unreachable or unknown. A node that is down may be silent for
+    /// [`CONNECT_DEADLINE`](crate::settings::CONNECT_DEADLINE), another one for
     /// [`SHARD_DEADLINE`](crate::settings::SHARD_DEADLINE).
     async fn store(&self, node: NodeId) -> Result<Arc<dyn ShardStore>>;
 
@@ -169,7 +162,6 @@ pub trait ShardStores: Debug + Send + Sync + 'static {
     }
 
     /// Whether the present credentials have a scope. Nodes then answer only reads with keys, and delete nothing.
-    #[doc(hidden)]
     fn is_scoped(&self) -> bool {
         false
     }

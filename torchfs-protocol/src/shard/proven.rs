@@ -11,9 +11,7 @@ use std::ops::Range;
 impl ShardBlocks {
     /// Cuts the blocks to the chunks that cover `range`, and appends the Merkle proof of these chunks. `block_hashes`
     /// are those of the shard, and empty for a shard of one block.
-    ///
-    /// # Errors
-    /// `Corrupt` if the blocks do not cover the range, or do not fit the block hashes.
+    /// Fails with `Corrupt` if the blocks do not cover the range, or do not fit the block hashes.
     pub fn into_proven_chunks(self, range: &Range<u32>, block_hashes: &[u8]) -> Result<ShardBlocks> {
         let (offset, len) = (self.offset as usize, self.data.len());
         let chunks = widen_to_chunks(range, (offset + len).min(i32::MAX as usize) as u32);
@@ -39,7 +37,6 @@ impl ShardBlocks {
 
 /// The error that a store returns for a read of proven chunks. A missing shard is `Stale`, because a client of 0.7 takes
 /// `NotFound` for a node without proofs.
-#[must_use]
 pub fn error_of_proven_read(error: Error) -> Error {
     if error.kind() == ErrorKind::NotFound { error.with_kind(ErrorKind::Stale) } else { error }
 }

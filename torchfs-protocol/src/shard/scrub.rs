@@ -39,7 +39,6 @@ pub struct ScrubControl {
 
 impl ScrubControl {
     /// Executes a request, and returns the status after it.
-    #[must_use]
     pub fn answer(&self, request: ScrubRequest) -> ScrubStatus {
         let mut status = self.status.lock();
         if request == ScrubRequest::Start && !status.is_running {

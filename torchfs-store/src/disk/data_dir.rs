@@ -39,7 +39,6 @@ pub struct StripeGroup(u64);
 
 impl StripeGroup {
     /// The group of a stripe.
-    #[must_use]
     pub fn of(stripe: StripeId) -> Self {
         StripeGroup(stripe.0 >> GROUP_BITS)
     }
@@ -67,10 +66,8 @@ pub struct DataDir {
 
 impl DataDir {
     /// Opens or creates a data directory, locks it and empties `tmp/`.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a directory that holds something else, `Exists` if another process uses it, `NotFound`
-    /// if the directory of a node's shards is missing, and those of [`StoreIdentity::load`].
+    /// Fails with `InvalidInput` for a directory that holds something else, `Exists` if another process uses it, and
+    /// `NotFound` if the directory of a node's shards is missing.
     pub fn open(root: &Path) -> Result<(Self, StoreIdentity)> {
         make_durable(root)?;
         let root = root.canonicalize().io(|| format!("open {}", root.display()))?;
@@ -105,13 +102,11 @@ impl DataDir {
     }
 
     /// The path of the data directory.
-    #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
     /// The directory of all groups.
-    #[must_use]
     pub fn data(&self) -> PathBuf {
         self.root.join("data")
     }
@@ -130,77 +125,58 @@ impl DataDir {
     }
 
     /// The directory of shards that are being written.
-    #[must_use]
     pub fn temp(&self) -> PathBuf {
         self.root.join("tmp")
     }
 
     /// The directory of the journal's segments.
-    #[must_use]
     pub fn journal(&self) -> PathBuf {
         self.root.join("journal")
     }
 
     /// The file of a journal segment.
-    #[must_use]
     pub fn segment(&self, number: u64) -> PathBuf {
         self.root.join(format!("journal/segment-{number}"))
     }
 
     /// The directory of a group.
-    #[must_use]
     pub fn group(&self, group: StripeGroup) -> PathBuf {
         self.root.join("data").join(group.name())
     }
 
     /// The file of a shard.
-    #[must_use]
     pub fn shard(&self, shard: ShardId) -> PathBuf {
         self.root.join(format!("data/{}/{shard}", StripeGroup::of(shard.stripe).name()))
     }
 
     /// The directory of the page tables of a group.
-    #[must_use]
     pub fn page_table_group(&self, group: StripeGroup) -> PathBuf {
         self.root.join(PAGE_TABLES).join(group.name())
     }
 
     /// The page table of a shard.
-    #[must_use]
     pub fn page_table(&self, shard: ShardId) -> PathBuf {
         self.page_table_group(StripeGroup::of(shard.stripe)).join(format!("{shard}{PAGE_TABLE_SUFFIX}"))
     }
 
     /// Lists the groups that have a directory of page tables.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn page_table_groups(&self) -> Result<Vec<StripeGroup>> {
         let listed = list(&self.root.join(PAGE_TABLES), StripeGroup::parse).if_found()?;
         Ok(listed.map_or_else(Vec::new, |listed| listed.entries))
     }
 
     /// Lists the shards of a group that have a page table.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn page_tables(&self, group: StripeGroup) -> Result<Vec<ShardId>> {
         let parse = |name: &str| group.parse_shard(name.strip_suffix(PAGE_TABLE_SUFFIX)?);
         Ok(list(&self.page_table_group(group), parse)?.entries)
     }
 
     /// Lists the groups in order.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn groups(&self) -> Result<DirListing<StripeGroup>> {
         list(&self.data(), StripeGroup::parse)
     }
 
     /// Lists the shards of a group in order; empty if the group does not exist.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn shards(&self, group: StripeGroup) -> Result<DirListing<ShardId>> {
         let listed = list(&self.group(group), |name| group.parse_shard(name)).if_found()?;
         Ok(listed.unwrap_or(DirListing { entries: Vec::new(), foreign: Vec::new() }))
@@ -240,9 +216,6 @@ fn list<T: Ord>(path: &Path, parse: impl Fn(&str) -> Option<T>) -> Result<DirLis
 }
 
 /// Creates a directory and its parents durably.
-///
-/// # Errors
-/// I/O errors.
 pub fn create_dir(path: &Path) -> Result<()> {
     if path.is_dir() { Ok(()) } else { make_durable(path) }
 }

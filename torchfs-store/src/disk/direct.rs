@@ -19,9 +19,6 @@ const BUFFER_BYTES: usize = 1024 * 1024;
 
 /// Writes `parts` in order from the beginning of `file`, as far as that is possible past the page cache. Returns the
 /// number of bytes written: 0 if the file system does not support it or the file is too small.
-///
-/// # Errors
-/// I/O errors.
 pub fn write(file: &File, parts: [&[u8]; 2]) -> std::io::Result<usize> {
     let total = parts[0].len() + parts[1].len();
     if total < DIRECT_BYTES_MIN {
@@ -42,9 +39,6 @@ pub fn write(file: &File, parts: [&[u8]; 2]) -> std::io::Result<usize> {
 
 /// Runs `access` while the file has O_DIRECT, and passes it the required alignment. Returns `None` without running it if
 /// the file system does not support that.
-///
-/// # Errors
-/// Those of fcntl(2).
 pub fn past_page_cache<T>(file: &File, access: impl FnOnce(usize) -> T) -> std::io::Result<Option<T>> {
     let Some(align) = direct_alignment(file) else { return Ok(None) };
     let flags = rustix::fs::fcntl_getfl(file)?;

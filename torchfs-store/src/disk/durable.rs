@@ -49,15 +49,11 @@ impl Default for FsyncCoordinator {
 
 impl FsyncCoordinator {
     /// The reason why no writes are accepted, if an fsync has failed.
-    #[must_use]
     pub fn poisoned(&self) -> Option<&str> {
         self.poison.get().map(String::as_str)
     }
 
     /// Fails if an earlier fsync has failed.
-    ///
-    /// # Errors
-    /// `Io` with the reason.
     pub fn check(&self) -> Result<()> {
         match self.poisoned() {
             None => Ok(()),
@@ -71,10 +67,7 @@ impl FsyncCoordinator {
     }
 
     /// Calls fdatasync on a file that has no name in `data/` yet. `NoSpace` does not poison the store, because the file
-    /// is discarded.
-    ///
-    /// # Errors
-    /// `NoSpace`, or `Io`, which poisons the store.
+    /// is discarded. An error other than `NoSpace` poisons the store.
     pub fn sync_file(&self, file: &File, what: &std::path::Path) -> Result<()> {
         let result = self.injected().and_then(|()| file.sync_data()).io(|| format!("fdatasync {}", what.display()));
         match result {
@@ -84,19 +77,14 @@ impl FsyncCoordinator {
     }
 
     /// Runs `work`, which writes and syncs bytes that acknowledged shards depend on. Any failure poisons the store.
-    ///
-    /// # Errors
-    /// `Io`.
     pub fn write(&self, what: &std::path::Path, work: impl FnOnce() -> std::io::Result<()>) -> Result<()> {
         let result = self.injected().and_then(|()| work());
         result.io(|| format!("write and fdatasync {}", what.display())).map_err(|error| self.poison_with(error))
     }
 
     /// Makes the names in a directory durable. Concurrent callers share one fsync.
-    ///
-    /// # Errors
-    /// `Io` if this fsync or an earlier one failed. Also if the process had no descriptor for it, which does not poison the
-    /// store.
+    /// Fails with `Io` if this fsync or an earlier one failed. It also fails if the process had no descriptor for it,
+    /// which does not poison the store.
     pub fn sync_names(&self, dir: PathBuf) -> Result<()> {
         let mut rounds = self.rounds.lock();
         let mine = rounds.collecting;

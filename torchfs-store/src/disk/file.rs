@@ -35,10 +35,7 @@ pub struct ShardIdentity {
     pub shard: ShardId,
 }
 
-/// Writes a new file without making it durable.
-///
-/// # Errors
-/// I/O errors. The file may then exist in part.
+/// Writes a new file without making it durable. After a failure, the file may exist in part.
 pub fn write(path: &Path, head: &[u8], data: &[u8]) -> Result<File> {
     let file = File::create_new(path).io(|| format!("make {}", path.display()))?;
     let mut written = direct::write(&file, [head, data]).io(|| format!("write {}", path.display()))?;
@@ -58,9 +55,6 @@ pub fn write(path: &Path, head: &[u8], data: &[u8]) -> Result<File> {
 }
 
 /// Reads and checks the header, and compares the file's length with it.
-///
-/// # Errors
-/// `NotFound`, `Corrupt`, `Protocol`, or I/O errors.
 pub fn read_header(path: &Path, expected: ShardIdentity) -> Result<ShardHeader> {
     Ok(ShardFile::open(path.to_owned(), expected)?.header)
 }
@@ -84,9 +78,6 @@ pub struct ShardPartRead {
 }
 
 /// Reads and hashes the whole shard. Its stored block hashes may come from its writer, so they must be those of its bytes.
-///
-/// # Errors
-/// See [`read_header`].
 pub fn read_all(path: &Path, expected: ShardIdentity) -> Result<(ShardBlocks, ShardDigests)> {
     let file = ShardFile::open(path.to_owned(), expected)?;
     let read = || {
@@ -139,9 +130,6 @@ impl FileStatus {
 
 impl ShardFile {
     /// Opens a shard for reads of whole blocks.
-    ///
-    /// # Errors
-    /// See [`read_header`].
     pub fn open(path: PathBuf, expected: ShardIdentity) -> Result<Self> {
         let open = || {
             let file = pread::open(&path, DiskAccess::Buffered)?;
@@ -151,9 +139,6 @@ impl ShardFile {
     }
 
     /// Opens a shard for small reads: with the page table at `table`, and without the kernel's readahead.
-    ///
-    /// # Errors
-    /// See [`read_header`].
     pub fn open_for_small_reads(
         path: &Path,
         table: PathBuf,
@@ -177,9 +162,6 @@ impl ShardFile {
     }
 
     /// Returns an open file again, with the hash of its shard.
-    ///
-    /// # Errors
-    /// See [`read_header`].
     pub fn hash_of(status: FileStatus, file: File, path: &Path, expected: ShardIdentity) -> Result<(File, ShardHash)> {
         pread::disable_readahead(&file);
         let shard = Self::read_head(status, file, path, expected, DiskAccess::Buffered)?;
@@ -241,9 +223,7 @@ impl ShardFile {
     }
 
     /// Reads a part of the shard.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a range outside the shard, `PermissionDenied` for a wrong key, `Corrupt`, or I/O errors.
+    /// Fails with `InvalidInput` for a range outside the shard, and `PermissionDenied` for a wrong key, `Corrupt`.
     pub fn read(&self, read: &ShardPartRead, mode: DiskAccess) -> Result<ShardBlocks> {
         let checked = || {
             if let Some(key) = &read.key {

@@ -37,13 +37,11 @@ pub struct ShardHeader {
 
 impl ShardHeader {
     /// Offset of the data in the file.
-    #[must_use]
     pub fn data_offset(&self) -> usize {
         HEADER_BYTES + self.hashes_checksum.map_or(0, |_| block_hashes_len(self.bytes as usize))
     }
 
     /// Encodes the header.
-    #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         assert_eq!(self.checksums.len(), blocks(self.bytes), "a header has one checksum per block");
         let mut out = [0; HEADER_BYTES];
@@ -65,9 +63,7 @@ impl ShardHeader {
     }
 
     /// Decodes a header and checks everything that can be checked without the data.
-    ///
-    /// # Errors
-    /// `Corrupt` for damage, `Protocol` for an undamaged header of another format version.
+    /// Fails with `Corrupt` for damage, and `Protocol` for an undamaged header of another format version.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self> {
         if bytes[0..8] != MAGIC {
             return Err(corrupt("it does not start like a shard file"));
@@ -105,14 +101,12 @@ impl ShardHeader {
 }
 
 /// Returns whether a shard may have this many data bytes.
-#[must_use]
 pub fn is_shard_length(bytes: usize) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&bytes)
 }
 
 /// Returns the number of data bytes in a file of this size, as if it had block hashes. `None` if no shard file has this
 /// size.
-#[must_use]
 pub fn data_bytes(file_bytes: u64) -> Option<u32> {
     let bytes = usize::try_from(file_bytes.checked_sub(HEADER_BYTES as u64)?).ok()?;
     let blocks = bytes.div_ceil(BLOCK_BYTES + HASH_BYTES);

@@ -47,9 +47,7 @@ impl StoreIdentity {
     }
 
     /// Loads the identity from a data directory; `None` if there is none.
-    ///
-    /// # Errors
-    /// `Protocol` for another format version, `Corrupt` for a damaged file.
+    /// Fails with `Protocol` for another format version, and `Corrupt` for a damaged file.
     pub fn load(data_dir: &Path) -> Result<Option<Self>> {
         let path = data_dir.join(IDENTITY_FILE);
         let Some(bytes) = fs::read(&path).io(|| format!("read {}", path.display())).if_found()? else {
@@ -59,9 +57,6 @@ impl StoreIdentity {
     }
 
     /// Saves the identity durably.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn save(&self, data_dir: &Path) -> Result<()> {
         replace_file(&data_dir.join(IDENTITY_FILE), &data_dir.join(IDENTITY_TEMP), self.encode().as_bytes())
     }

@@ -49,7 +49,6 @@ impl LoadMeter {
     }
 
     /// Number of running requests.
-    #[must_use]
     pub fn requests(&self) -> u32 {
         self.requests.load(Ordering::Relaxed) as u32
     }
@@ -62,7 +61,6 @@ impl LoadMeter {
     }
 
     /// How long writes take at present, in microseconds; 0 if there were none.
-    #[must_use]
     pub fn write_us(&self) -> u32 {
         let time = self.writes.lock().typical(Instant::now());
         u32::try_from(time.as_micros()).unwrap_or(u32::MAX)

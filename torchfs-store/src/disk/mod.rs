@@ -116,10 +116,8 @@ struct Inner {
 impl DiskStore {
     /// Opens or creates a data directory and counts its shards. A directory with many starts with the usage that it has
     /// saved, and its node counts them later. Blocking.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a directory that holds something else, `Exists` for one that is in use, `Protocol` for
-    /// another format version, `Corrupt` for a damaged identity file, or I/O errors.
+    /// Fails with `InvalidInput` for a directory that holds something else, `Exists` for one that is in use, `Protocol`
+    /// for another format version, and `Corrupt` for a damaged identity file.
     pub fn open(path: &Path, capacity: impl Into<Capacity>) -> Result<Self> {
         Self::open_with_journal(path, capacity.into(), JournalSettings::default())
     }

@@ -38,9 +38,6 @@ impl OpenShards {
     }
 
     /// Returns the open file of a shard, or opens it and keeps it open.
-    ///
-    /// # Errors
-    /// Those of `open`.
     pub fn get_or_open(&self, shard: ShardId, open: impl FnOnce() -> Result<ShardFile>) -> Result<Arc<ShardFile>> {
         let known = self.table.lock().files.get(shard).cloned();
         match known {

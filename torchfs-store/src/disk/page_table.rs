@@ -66,9 +66,7 @@ pub struct PageEntries {
 
 impl PageEntries {
     /// Decodes the records of the blocks with these hashes.
-    ///
-    /// # Errors
-    /// `Corrupt` for a record that is damaged, belongs to other bytes, or has another format version.
+    /// Fails with `Corrupt` for a record that is damaged, belongs to other bytes, or has another format version.
     pub fn decode(records: &[u8], block_hashes: &[ChainingValue]) -> Result<Self> {
         assert_eq!(records.len(), block_hashes.len() * RECORD_BYTES, "one record per block");
         let pages = block_hashes.len() * PAGES_PER_BLOCK;
@@ -86,9 +84,7 @@ impl PageEntries {
     }
 
     /// Checks whole pages that begin at `offset` of the shard, which is in the first of the blocks.
-    ///
-    /// # Errors
-    /// `Corrupt`, naming the first page that does not match.
+    /// Fails with `Corrupt`, naming the first page that does not match.
     pub fn verify(&self, offset: usize, pages: &[u8]) -> Result<()> {
         for (number, page) in pages.chunks(PAGE_BYTES).enumerate() {
             let (expected, actual) = (self.checksums[offset % BLOCK_BYTES / PAGE_BYTES + number], crc32c::crc32c(page));

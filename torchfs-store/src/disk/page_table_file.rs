@@ -24,9 +24,7 @@ pub struct PageTableFile {
 
 impl PageTableFile {
     /// Opens a table. `None` if it is missing or unusable.
-    ///
-    /// # Errors
-    /// Those that say nothing about the file: of [`DiskAccess::NoWait`], and a lack of descriptors.
+    /// Fails only for reasons that say nothing about the file: [`DiskAccess::NoWait`], and a lack of descriptors.
     pub fn open(path: PathBuf, mode: DiskAccess) -> Result<Option<Self>> {
         match pread::open(&path, mode).if_found() {
             Ok(file) => {
@@ -52,9 +50,6 @@ impl PageTableFile {
     }
 
     /// Reads the entries of the blocks with these hashes, from block `first` on. `None` if the table is damaged.
-    ///
-    /// # Errors
-    /// Those of [`DiskAccess::NoWait`].
     pub fn read(&self, first: usize, block_hashes: &[ChainingValue], mode: DiskAccess) -> Result<Option<PageEntries>> {
         let records = pread::read_vec(&self.file, first * RECORD_BYTES, block_hashes.len() * RECORD_BYTES, mode);
         match records.and_then(|records| PageEntries::decode(&records, block_hashes)) {
@@ -88,10 +83,7 @@ pub fn is_stored(path: &Path, table: &[u8]) -> bool {
     false
 }
 
-/// Writes a table to `temp`, and renames it to `path`.
-///
-/// # Errors
-/// I/O errors. `temp` may then exist.
+/// Writes a table to `temp`, and renames it to `path`. After a failure, `temp` may exist.
 pub fn write(temp: &Path, path: &Path, table: &[u8]) -> Result<()> {
     fs::write(temp, table).io(|| format!("write {}", temp.display()))?;
     let renamed = match (fs::rename(temp, path), path.parent()) {
@@ -104,9 +96,6 @@ pub fn write(temp: &Path, path: &Path, table: &[u8]) -> Result<()> {
 }
 
 /// Deletes a table if it exists.
-///
-/// # Errors
-/// I/O errors.
 pub fn delete(path: &Path) -> Result<()> {
     fs::remove_file(path).io(|| format!("delete {}", path.display())).if_found().map(drop)
 }

@@ -148,9 +148,6 @@ pub struct Reservation {
 
 impl DiskSpace {
     /// Starts with the saved usage, or with no shards. A count must follow.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn new(root: &Path, capacity: Capacity) -> Result<Self> {
         let stat = rustix::fs::statvfs(root).io(|| format!("statvfs {}", root.display()))?;
         let total_bytes = match capacity {
@@ -188,18 +185,12 @@ impl DiskSpace {
     }
 
     /// Bytes available to ordinary users, beyond the margin.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn available(&self) -> Result<u64> {
         let stat = rustix::fs::statvfs(&self.root).io(|| format!("statvfs {}", self.root.display()))?;
         Ok((stat.f_bavail * stat.f_frsize).saturating_sub(self.margin_bytes))
     }
 
-    /// Reserves space for a file of this size.
-    ///
-    /// # Errors
-    /// `NoSpace`, naming the limit that is reached, or I/O errors.
+    /// Reserves space for a file of this size. Fails with `NoSpace`, naming the limit that is reached.
     pub fn reserve(self: &Arc<Self>, file_bytes: u64) -> Result<Reservation> {
         let available = self.available()?;
         let bytes = self.allocated(file_bytes);
@@ -309,9 +300,6 @@ impl DiskSpace {
     /// Returns capacity and usage. The capacity is at most the used space plus what the file system can still provide,
     /// so capacity minus usage is free. Nodes with [`Capacity::Disk`] count the free space of a shared disk only once
     /// among them.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn usage(&self) -> Result<SpaceUsage> {
         let available = self.available()?;
         let stored = self.counts.lock().stored;

@@ -34,9 +34,6 @@ pub enum SentDigests {
 }
 
 /// Stores a shard durably.
-///
-/// # Errors
-/// See [`ShardStore`](torchfs_core::shard::ShardStore).
 pub fn put(inner: &Inner, shard: ShardId, data: &[u8], digests: SentDigests, damaged: DamagedFile) -> Result<()> {
     if shard.is_reserved() {
         return Err(Error::new(ErrorKind::InvalidInput, format!("{shard} has a reserved index")));
@@ -91,9 +88,6 @@ pub fn put_page_table(inner: &Inner, shard: ShardId, table: &[u8]) {
 }
 
 /// Deletes a shard if it exists.
-///
-/// # Errors
-/// I/O errors.
 pub fn delete(inner: &Inner, shard: ShardId) -> Result<()> {
     let path = inner.data_dir.shard(shard);
     let _name = inner.lock_name(shard);

@@ -18,7 +18,6 @@
 //! # }
 //! ```
 
-#[doc(hidden)]
 pub mod machines;
 mod optimum;
 mod shard_layout;
@@ -99,7 +98,6 @@ pub struct EpochReport {
 
 impl EpochReport {
     /// The fraction of opens that were hits.
-    #[must_use]
     pub fn hit_rate(&self) -> f64 {
         self.hits as f64 / self.opens.max(1) as f64
     }
@@ -125,7 +123,6 @@ pub struct SimulationReport {
 
 impl SimulationReport {
     /// Sums the epochs from `first` on. From 1 on, these are the epochs that began with a filled cache.
-    #[must_use]
     pub fn total_from(&self, first: usize) -> EpochReport {
         let mut total = EpochReport::default();
         self.epochs.iter().skip(first).for_each(|epoch| total.add(epoch));
@@ -134,18 +131,12 @@ impl SimulationReport {
 }
 
 /// Simulates a workload.
-///
-/// # Errors
-/// As [`Timeline::announce`](torchfs_core::policy::Timeline::announce), if orders are announced.
 pub fn simulate(workload: &Workload, settings: &SimulationSettings) -> Result<SimulationReport> {
     simulate_watched(workload, settings, |_| {})
 }
 
 /// Simulates a workload, and calls `epoch_is_over` with the index of each finished epoch. With millions of files, an
 /// epoch takes seconds.
-///
-/// # Errors
-/// As [`simulate`].
 pub fn simulate_watched(
     workload: &Workload,
     settings: &SimulationSettings,

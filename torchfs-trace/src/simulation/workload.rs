@@ -27,19 +27,14 @@ pub struct WorkloadEpoch {
 
 impl Workload {
     /// Creates epochs that open their files in the announced order.
-    ///
-    /// # Errors
-    /// As [`Workload::new`].
     pub fn of_orders(dataset: Arc<Dataset>, orders: Vec<Vec<u32>>) -> Result<Workload> {
         let epochs = orders.into_iter().map(|order| WorkloadEpoch { announced: order.clone(), opened: order });
         Workload::new(dataset, epochs.collect())
     }
 
     /// Creates epochs whose order of opens may differ from the announced one, as with several workers.
-    ///
-    /// # Errors
-    /// `InvalidInput` if there is no epoch, an epoch is empty, an index is not in the dataset, or the total size of the
-    /// files overflows.
+    /// Fails with `InvalidInput` if there is no epoch, an epoch is empty, an index is not in the dataset, or the total
+    /// size of the files overflows.
     pub fn new(dataset: Arc<Dataset>, epochs: Vec<WorkloadEpoch>) -> Result<Workload> {
         let files = dataset.files().len();
         if epochs.is_empty() || epochs.iter().any(|epoch| epoch.opened.is_empty()) {
@@ -58,18 +53,12 @@ impl Workload {
     }
 
     /// Files of these sizes, read once per epoch in the order of the listing.
-    ///
-    /// # Errors
-    /// As [`Workload::new`] and [`Dataset::new`].
     pub fn sequential(sizes: &[u64], epochs: usize) -> Result<Workload> {
         let order: Vec<u32> = (0..sizes.len() as u32).collect();
         Workload::of_orders(dataset(sizes)?, vec![order; epochs])
     }
 
     /// Files of these sizes, read once per epoch in a random permutation, which differs in each epoch.
-    ///
-    /// # Errors
-    /// As [`Workload::new`] and [`Dataset::new`].
     pub fn shuffled(sizes: &[u64], epochs: usize, seed: u64) -> Result<Workload> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut order: Vec<u32> = (0..sizes.len() as u32).collect();
@@ -83,7 +72,6 @@ impl Workload {
 
     /// Converts the orders to those of the workers of a data loader. Each worker takes whole batches in turn, and all
     /// read at the same speed.
-    #[must_use]
     pub fn interleaved(mut self, workers: usize, batch: usize) -> Workload {
         for epoch in &mut self.epochs {
             epoch.opened = interleave(&epoch.announced, workers, batch);
@@ -92,9 +80,7 @@ impl Workload {
     }
 
     /// The share of one of several ranks: every `ranks`-th file of each epoch, as in torch's `DistributedSampler`.
-    ///
-    /// # Errors
-    /// `InvalidInput` if an epoch has no file for this rank.
+    /// Fails with `InvalidInput` if an epoch has no file for this rank.
     pub fn of_rank(&self, rank: usize, ranks: usize) -> Result<Workload> {
         let share = |order: &[u32]| rank_share(order, rank, ranks).collect();
         let epochs = self.epochs.iter();
@@ -125,9 +111,7 @@ impl Workload {
 
     /// Several readers of one cache, such as ranks or jobs. Each announces its own order under a name. They begin and
     /// end each epoch together, so a reader with fewer files is slower.
-    ///
-    /// # Errors
-    /// `InvalidInput` without readers, or if they differ in their files or the number of epochs.
+    /// Fails with `InvalidInput` without readers, or if they differ in their files or the number of epochs.
     pub fn together(readers: &[Workload]) -> Result<Workload> {
         let is_like = |first: &&Workload| {
             readers
@@ -152,13 +136,11 @@ impl Workload {
     }
 
     /// The files.
-    #[must_use]
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
     }
 
     /// The epochs.
-    #[must_use]
     pub fn epochs(&self) -> &[WorkloadEpoch] {
         &self.epochs
     }

@@ -229,9 +229,7 @@ impl RecodeRun<'_> {
     }
 
     /// The number of stripes that move at a time.
-    ///
-    /// # Errors
-    /// For a code with more shards than nodes, also in a dry run. Each write would wait for nodes first.
+    /// Fails for a code with more shards than nodes, also in a dry run. Each write would wait for nodes first.
     async fn concurrency(&self, sources: &[&OutdatedStripe]) -> Result<usize> {
         let profiles = sources.iter().flat_map(|source| source.profiles());
         let Some(widest) = profiles.max_by_key(|profile: &Profile| profile.shards()) else { return Ok(1) };

@@ -159,9 +159,7 @@ impl<'a> Recoder<'a> {
 }
 
 /// Gives files that were just created from stripes of another code that of their directory.
-///
-/// # Errors
-/// The first failure. The files then have their content with the other code.
+/// Stops at the first failure. The files then have their content with the other code.
 pub(crate) fn recode_entries(
     client: &Client,
     entries: Vec<(InodeId, Name)>,

@@ -100,9 +100,6 @@ impl SourceFile {
     }
 
     /// Returns the content of the extents, or `None` if it was replaced so long ago that it is deleted.
-    ///
-    /// # Errors
-    /// Errors of storage.
     pub async fn read_unchanged(&self, client: &Client) -> Result<Option<Bytes>> {
         let ranges = self.extents.iter().map(|(extent, _)| self.content.range(extent.offset..extent.end()));
         let pieces = client.content().without_group().read_many(ranges.collect::<Result<_>>()?).await;

@@ -65,9 +65,6 @@ fn have_same_attributes(one: &Attr, other: &Attr) -> bool {
 }
 
 /// Returns the pairs that differ, in their order.
-///
-/// # Errors
-/// Errors of the cluster.
 pub fn compare_group(client: Client, pairs: Vec<EntryPair>) -> BoxFuture<'static, Result<Vec<TreeChange>>> {
     Box::pin(async move {
         let (mut kinds, mut unread) = (Vec::with_capacity(pairs.len()), Vec::new());

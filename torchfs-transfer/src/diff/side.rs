@@ -69,9 +69,6 @@ impl DiffSide {
     }
 
     /// Waits for further entries if there are none. They stay empty only at the end of the tree.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn load(&mut self) -> Result<()> {
         while self.entries.is_empty()
             && let Some(walk) = &mut self.walk

@@ -22,9 +22,7 @@ pub const CONTROL_DIRECTORY: &str = ".torchfs";
 
 /// Imports the objects of `source` lazily into the root, or only `object`, and removes all other files. Each object that
 /// is not excluded becomes a file. `progress.files` counts them. Returns the name and the error of those whose reads fail.
-///
-/// # Errors
-/// As [`import_lazy`](super::import_lazy). The failure of an object that cannot be a file, or if none can be read.
+/// Fails for an object that cannot be a file, or if none can be read.
 #[doc(hidden)]
 pub fn import_listing<'a>(
     client: &'a Client,

@@ -75,9 +75,6 @@ fn imported_objects(source: &ObjectSource) -> BoxStream<'static, Result<ObjectIn
 }
 
 /// Refuses options that objects cannot have.
-///
-/// # Errors
-/// `InvalidInput` with the reason.
 pub fn check_options(options: &SyncOptions) -> Result<()> {
     if options.is_checksum {
         let message = "content is not compared with objects, because that would transfer all of them; \
@@ -107,9 +104,6 @@ impl<'a> ListingComparison<'a> {
     }
 
     /// Returns the next step. `None` says that both sides were listed completely.
-    ///
-    /// # Errors
-    /// Errors of the listing and of metadata.
     pub async fn next(&mut self) -> Result<Option<ComparedName>> {
         while self.ready.is_empty() {
             if !self.keys.steps.is_empty() {

@@ -87,9 +87,6 @@ pub enum ObstaclePolicy {
 }
 
 /// Makes a file below the directory `target` for each object of `source`.
-///
-/// # Errors
-/// See [`sync_from_objects`](crate::sync_from_objects).
 pub async fn download_tree(
     client: &Client,
     source: &ObjectSource,
@@ -181,9 +178,6 @@ impl<M: FileMaker> ListingDownload<'_, M> {
 }
 
 /// Makes the file `target` for one object.
-///
-/// # Errors
-/// See [`put_object`](crate::put_object).
 pub async fn download_object(
     client: &Client,
     object: ObjectInfo,

@@ -21,9 +21,6 @@ pub fn time_label(time: Timestamp) -> String {
 }
 
 /// The attribute of a copy with this modification time.
-///
-/// # Errors
-/// None: the name is valid.
 pub fn etag_xattr(object: &ObjectInfo, mtime: Timestamp) -> Result<(XattrName, Vec<u8>)> {
     Ok((XattrName::new(ETAG_XATTR)?, format!("{} {}", time_label(mtime), object.etag).into_bytes()))
 }
@@ -35,9 +32,6 @@ pub fn has_size_and_time_of(file: &Attr, object: &ObjectInfo) -> bool {
 }
 
 /// Whether a file is an unchanged copy of this version of an object.
-///
-/// # Errors
-/// Errors of metadata.
 pub async fn is_copy_of(namespace: &Namespace, file: &Attr, object: &ObjectInfo) -> Result<bool> {
     if !has_size_and_time_of(file, object) || file.xattr_bytes == 0 || object.etag.is_empty() {
         return Ok(false);
@@ -50,9 +44,6 @@ pub async fn is_copy_of(namespace: &Namespace, file: &Attr, object: &ObjectInfo)
 }
 
 /// Whether a file is a copy of an object whose server now sends less, without a sign that the object has changed.
-///
-/// # Errors
-/// Errors of metadata.
 pub async fn is_better_copy(namespace: &Namespace, file: &Attr, object: &ObjectInfo) -> Result<bool> {
     let is_blank = object.size == 0 && object.etag.is_empty();
     if !(is_blank || object.is_size_unconfirmed) || file.kind != FileKind::File || file.size <= object.size {

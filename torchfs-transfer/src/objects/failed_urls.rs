@@ -28,10 +28,7 @@ pub struct FailedUrls {
 
 impl FailedUrls {
     /// Asks for all URLs that are wanted and not excluded. Returns the objects of the others in the order of their keys, or `None`
-    /// if the source is no list.
-    ///
-    /// # Errors
-    /// The list cannot be read, or is empty.
+    /// if the source is no list. Fails if the list is empty.
     pub async fn list(
         source: &ObjectSource,
         options: &SyncOptions,
@@ -79,9 +76,7 @@ impl FailedUrls {
     }
 
     /// Adds the failures to the report of the copy, and saves all that have failed.
-    ///
-    /// # Errors
-    /// The first failure, unless the caller has asked for a report of them.
+    /// Fails with the first failure, unless the caller has requested a report of them.
     pub async fn finish(
         self,
         mut report: ObjectReport,

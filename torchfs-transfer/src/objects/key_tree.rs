@@ -43,10 +43,7 @@ pub struct KeyTree {
 }
 
 impl KeyTree {
-    /// Adds the next object of the listing.
-    ///
-    /// # Errors
-    /// `Unsupported` if the listing is not sorted.
+    /// Adds the next object of the listing. Fails with `Unsupported` if the listing is not sorted.
     pub fn push(&mut self, object: ObjectInfo) -> Result<()> {
         let names = match self.last_key.replace(object.key.clone()) {
             Some(last) if last == object.key => Err(refusal("the listing has this key twice")),

@@ -35,9 +35,6 @@ use torchfs_objects::{ObjectInfo, ObjectTarget};
 const FIRST_VERSION: Version = Version(1);
 
 /// Writes the files below the directory `source` as objects.
-///
-/// # Errors
-/// See [`sync_to_objects`](crate::sync_to_objects).
 pub fn upload_tree<'a>(
     client: &'a Client,
     source: &'a [u8],
@@ -78,9 +75,6 @@ pub fn upload_tree<'a>(
 }
 
 /// Writes the file `source` as the object `key`.
-///
-/// # Errors
-/// See [`get_object`](crate::get_object).
 pub fn upload_file<'a>(
     client: &'a Client,
     source: &'a [u8],

@@ -57,17 +57,12 @@ impl<T: Send + 'static> TaskWindow<T> {
     }
 
     /// Returns a result that is ready. Waits for one only while there is no room for another task.
-    ///
-    /// # Errors
-    /// `Cancelled` if the runtime shuts down.
+    /// Fails with `Cancelled` if the runtime shuts down.
     pub async fn next_due(&mut self) -> Result<Option<T>> {
         if self.bytes >= WINDOW_BYTES { self.next().await } else { self.next().now_or_never().unwrap_or(Ok(None)) }
     }
 
-    /// Waits for the next result. `None` says that no task is left.
-    ///
-    /// # Errors
-    /// `Cancelled` if the runtime shuts down.
+    /// Waits for the next result. `None` says that no task is left. Fails with `Cancelled` if the runtime shuts down.
     pub async fn next(&mut self) -> Result<Option<T>> {
         let done = tokio::select! {
             Some(done) = self.ordered.next() => done,
@@ -89,10 +84,7 @@ impl FailureStreak {
         self.0 = 0;
     }
 
-    /// Counts a failure that is not the fault of one file.
-    ///
-    /// # Errors
-    /// The failure, if there were too many in a row.
+    /// Counts a failure that is not the fault of one file. Fails if there were too many failures in a row.
     pub fn count(&mut self, error: &Error) -> Result<()> {
         self.0 += 1;
         if self.0 >= FAILURES_MAX { Err(error.clone()) } else { Ok(()) }

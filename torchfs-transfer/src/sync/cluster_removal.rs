@@ -27,9 +27,6 @@ impl<'a> ClusterRemoval<'a> {
     }
 
     /// Removes entries of the directory `parent`, whose path in the synchronized tree is `path`.
-    ///
-    /// # Errors
-    /// Errors of the cluster.
     pub async fn remove(&mut self, parent: InodeId, path: &Path, entries: Vec<DirEntry>) -> Result<()> {
         let is_kept = &|path: &Path, attr: &Attr| {
             attr.is_frozen() || self.exclusions.matches(path, attr.kind == FileKind::Directory)

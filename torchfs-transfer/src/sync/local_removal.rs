@@ -26,10 +26,8 @@ pub struct LocalRemoval {
 impl LocalRemoval {
     /// Removes an entry with everything below it. Excluded entries stay, with the directories that lead to them. Returns
     /// the number of removed names.
-    ///
-    /// # Errors
-    /// The first error of the operating system. `NotPermitted` for files of a file system that is mounted below the
-    /// target. They are not copies, and may be those of the source.
+    /// Fails with `NotPermitted` for files of a file system that is mounted below the target. They are not copies, and
+    /// may be those of the source.
     pub fn remove(&self, path: &Path) -> Result<u64> {
         let mount = mount_id(self.tree.open_directory(&self.root)?)?;
         let check_mount = |directory: BorrowedFd<'_>| match mount_id(directory)? == mount {
@@ -108,9 +106,6 @@ fn mount_id(directory: impl AsFd) -> Result<u64> {
 }
 
 /// Removes a directory if it is empty. Returns whether it was.
-///
-/// # Errors
-/// Errors of the operating system.
 pub fn remove_if_empty(tree: &LocalTree, path: &Path) -> Result<bool> {
     let (above, name) = tree.locate(path)?;
     match rustix::fs::unlinkat(above, name, AtFlags::REMOVEDIR) {

@@ -48,9 +48,6 @@ pub struct LocalReader {
 impl LocalReader {
     /// Describes the entries up to the last one of the page, and leaves the others in `names`. If they are too
     /// many, it shortens the page, and also returns the name after which the next page must begin.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub async fn read(
         &self,
         path: &Path,
@@ -241,9 +238,7 @@ impl LocalTarget {
     }
 
     /// Compares a page of a directory with the local entries. Only entries that must be copied stay in the page.
-    ///
-    /// # Errors
-    /// `Protocol` if metadata sent an incomplete entry.
+    /// Fails with `Protocol` if metadata sent an incomplete entry.
     pub fn plan(
         &mut self,
         directory: &Path,

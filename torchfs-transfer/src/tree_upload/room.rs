@@ -30,8 +30,7 @@ impl TreeRoom {
 }
 
 impl TreeUpload<'_> {
-    /// # Errors
-    /// `NoSpace` if this is a file that does not fit. All files before it are then committed.
+    /// Fails with `NoSpace` if this is a file that does not fit. All files before it are then committed.
     pub(super) async fn admit(&mut self, found: &WalkEvent) -> Result<()> {
         let WalkEvent::Entry(entry) = found else { return Ok(()) };
         let bytes = match &entry.what {

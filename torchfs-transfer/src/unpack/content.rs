@@ -58,9 +58,6 @@ pub struct ContentWriter<'a> {
 impl ContentWriter<'_> {
     /// Stores contents, each with the existing file that may be equal to it. Small ones share stripes, if their
     /// `directories` are in the same scopes.
-    ///
-    /// # Errors
-    /// Errors of the cluster.
     pub async fn store(
         self,
         contents: Vec<(MemberContent, Option<&FileContent>)>,
@@ -136,9 +133,6 @@ impl ContentWriter<'_> {
     }
 
     /// Replaces stored content by the extents of a file, if these have the same bytes.
-    ///
-    /// # Errors
-    /// If the content cannot be read.
     pub async fn share_if_equal(self, content: &mut WrittenContent, file: &FileContent) -> Result<()> {
         let mut shared = WrittenContent::default();
         for extent in &content.extents {

@@ -59,9 +59,6 @@ impl<'a> DirectoryTable<'a> {
     }
 
     /// Creates the target, unless that was done.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn create_target(&mut self) -> Result<()> {
         if !self.contains(b"")? {
             let found = match self.is_dry_run {
@@ -74,10 +71,7 @@ impl<'a> DirectoryTable<'a> {
     }
 
     /// Creates the directories that members need, level by level. Returns the paths of the entries that they have replaced.
-    /// `now` is from the table of unpacked members.
-    ///
-    /// # Errors
-    /// Errors of the cluster. [`DirectoryTable::get`] returns those of single directories.
+    /// `now` is from the table of unpacked members. [`DirectoryTable::get`] returns the errors of single directories.
     pub async fn create_for(&mut self, members: &[Member], now: TableMark) -> Result<Vec<Vec<u8>>> {
         let mut levels: BTreeMap<usize, BTreeMap<&[u8], Option<&NewInode>>> = BTreeMap::new();
         for member in members {
@@ -139,10 +133,7 @@ impl<'a> DirectoryTable<'a> {
         Ok(FoundDirectory { has_replaced: true, ..(&create().await?).into() })
     }
 
-    /// A directory of a member.
-    ///
-    /// # Errors
-    /// The reason why it was not created.
+    /// A directory of a member. The error says why it was not created.
     pub fn get(&self, path: &[u8]) -> Result<FoundDirectory> {
         let unknown = || Error::new(ErrorKind::NotFound, format!("there is no directory '{}'", printable(path)));
         self.found.get(path)?.ok_or_else(|| self.failed.get(path).cloned().unwrap_or_else(unknown))
@@ -168,9 +159,6 @@ impl<'a> DirectoryTable<'a> {
     }
 
     /// Remembers the attributes of a member that is a directory.
-    ///
-    /// # Errors
-    /// As [`DirectoryTable::get`].
     pub fn note_attributes(&mut self, member: &Member) -> Result<()> {
         let (directory, NewInode { mode, uid, gid, mtime, .. }) = (self.get(&member.path)?, &member.inode);
         // The root belongs to all users, so the `./` of one archive does not change it.
@@ -184,9 +172,6 @@ impl<'a> DirectoryTable<'a> {
     }
 
     /// Sets the remembered attributes.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn set_attributes(&mut self) -> Result<()> {
         let namespace = self.client.namespace();
         let set = |(ino, change)| async move { if_exists(namespace.set_attr(ino, change).await).map(drop) };
@@ -207,9 +192,6 @@ impl<'a> DirectoryTable<'a> {
 }
 
 /// Turns `NotFound` into `None`.
-///
-/// # Errors
-/// All other errors.
 pub fn if_exists<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

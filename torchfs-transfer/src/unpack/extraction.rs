@@ -93,9 +93,6 @@ impl<'a> Extraction<'a> {
     }
 
     /// Records how the archive has ended, and gives its directories their attributes.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn end_archive(&mut self, ended: Result<()>) -> Result<()> {
         let archive = self.archive;
         self.report.failed.extend(ended.err().map(|error| UnpackProblem { archive, member: None, error }));
@@ -107,9 +104,7 @@ impl<'a> Extraction<'a> {
     }
 
     /// Creates the next members of the archive.
-    ///
-    /// # Errors
-    /// Errors of the cluster, or if the archive's stripes are gone. Those of single members are in the report.
+    /// Fails if the archive's stripes are gone. Errors of single members are in the report.
     pub async fn add(&mut self, group: MemberBatch) -> Result<()> {
         self.directories.create_target().await?;
         self.report.setuid_removed += group.setuid_removed;

@@ -104,9 +104,6 @@ impl MemberSender {
     }
 
     /// Returns the member of a header, without content. Returns `None` if it is not created.
-    ///
-    /// # Errors
-    /// As [`MemberSender::send`].
     pub fn admit(&mut self, header: MemberHeader) -> io::Result<Option<Member>> {
         let name = header.name[..header.name.len().min(PATH_BYTES_MAX)].to_vec();
         self.make_room(name.len() as u64)?;
@@ -182,10 +179,7 @@ impl MemberSender {
         self.group.members.push(member);
     }
 
-    /// Adds a file. `data` has the bytes of its `ranges`, and nothing more.
-    ///
-    /// # Errors
-    /// Those of `data` and of [`MemberSender::send`]. The file is then not created.
+    /// Adds a file. `data` has the bytes of its `ranges`, and nothing more. After a failure, the file is not created.
     pub fn add_with_data(
         &mut self,
         mut member: Member,
@@ -233,9 +227,7 @@ impl MemberSender {
     }
 
     /// Sends the members so far. Blocks until there is room for them.
-    ///
-    /// # Errors
-    /// If the archive has changed, or its members are no longer wanted.
+    /// Fails if the archive has changed, or its members are no longer wanted.
     pub fn send(&mut self) -> io::Result<()> {
         self.check_file()?;
         self.has_sent = true;
@@ -243,9 +235,6 @@ impl MemberSender {
     }
 
     /// Checks that the archive is unchanged and still wanted.
-    ///
-    /// # Errors
-    /// As [`MemberSender::send`].
     pub fn check_file(&self) -> io::Result<()> {
         if self.groups.is_closed() {
             return Err(cancelled());

@@ -52,9 +52,7 @@ impl Member {
 }
 
 /// The path of a name in an archive. Like tar(1), it ignores `.` and a leading `/`.
-///
-/// # Errors
-/// If the name contains `..`, or cannot be a path.
+/// Fails if the name contains `..`, or cannot be a path.
 pub fn checked_path(name: &[u8]) -> Result<Vec<u8>> {
     if name.len() > PATH_BYTES_MAX {
         let message = format!("path of {} bytes; at most {PATH_BYTES_MAX} are possible", name.len());

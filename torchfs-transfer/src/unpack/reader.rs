@@ -21,9 +21,7 @@ use torchfs_core::{Client, Error, ErrorKind, IoContext, Progress, Result};
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// Sends the members of an archive. Those before a failure are sent too, unless they may be damaged.
-///
-/// # Errors
-/// If the archive cannot be read to its end.
+/// Fails if the archive cannot be read to its end.
 pub fn read(client: &Client, archive: &ArchiveSource, mut sender: MemberSender, mut turn: DecoderTurn) -> Result<()> {
     let progress = sender.progress().clone();
     let (format, result) = match open(client, archive, &progress)? {

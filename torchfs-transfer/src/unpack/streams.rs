@@ -12,9 +12,6 @@ use torchfs_core::{Error, ErrorKind};
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
 
 /// The plain bytes of `input`.
-///
-/// # Errors
-/// If a decoder cannot be made.
 pub fn decompressed<'a, R: BufRead + 'a>(format: ArchiveFormat, input: R) -> io::Result<Box<dyn Read + 'a>> {
     let zstd_frame = |input: R| {
         let mut decoder = zstd::Decoder::with_buffer(input)?.single_frame();

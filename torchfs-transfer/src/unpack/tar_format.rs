@@ -18,10 +18,7 @@ pub enum TarInput<'a> {
     Streamed(&'a mut dyn Read),
 }
 
-/// Sends all members.
-///
-/// # Errors
-/// Those of `input` and `sender`; `UnexpectedEof` for a truncated archive; others for a damaged one.
+/// Sends all members. A truncated archive fails with `UnexpectedEof`, and a damaged one with another kind.
 pub fn read(mut input: TarInput<'_>, sender: &mut MemberSender) -> io::Result<()> {
     each_member(&mut input, &mut |input, member| match sender.admit(member.header)? {
         Some(admitted) if member.is_file => input.add_file(admitted, member.ranges, sender),

@@ -38,9 +38,7 @@ const OTHER_METHODS: [(CompressionMethod, &str); 7] = [
 ];
 
 /// Sends all members. `entries` and `data` read the same archive. A damaged member fails alone.
-///
-/// # Errors
-/// Those of the cursors and of `sender`, or if the index is damaged or a member needs another decoder.
+/// Fails if the index is damaged, or if a member needs another decoder.
 pub fn read(
     index: &ZipIndex,
     entries: ArchiveCursor,

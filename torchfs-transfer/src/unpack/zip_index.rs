@@ -48,10 +48,7 @@ struct EndRecord {
 }
 
 impl ZipIndex {
-    /// Returns `None` if the file has no end record.
-    ///
-    /// # Errors
-    /// Those of `archive`, or if the end record is not that of this whole file.
+    /// Returns `None` if the file has no end record. Fails if the end record is not that of this whole file.
     pub fn find(archive: &mut ArchiveCursor) -> io::Result<Option<ZipIndex>> {
         let tail_start = archive.seek(SeekFrom::End(0))?.saturating_sub(TAIL_BYTES);
         let (mut tail, mut first_error) = (Vec::new(), None);

@@ -10,9 +10,6 @@ use torchfs_core::{Client, ErrorKind, Result};
 const READ_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Reads a file and compares it with what its owner knows.
-///
-/// # Errors
-/// If the file cannot be read now.
 pub async fn check_files(machines: &Machines, client: &Client, owner: usize, name: &str) -> Result<()> {
     let content = match client.read_file(name).await {
         Err(error) if error.kind() == ErrorKind::NotFound => None,

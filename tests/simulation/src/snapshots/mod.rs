@@ -197,7 +197,6 @@ impl SnapshotScenario {
     }
 
     /// What the seed has exercised, as words of the form `name=count`.
-    #[must_use]
     pub fn totals(&self) -> String {
         let counts = self.state.counts.borrow();
         counts.iter().map(|(event, count)| format!("{event:?}={count}")).collect::<Vec<_>>().join(" ")

@@ -98,10 +98,7 @@ impl SourceModel {
     }
 
     /// Compares a snapshot with the source. `calls` has the allowed numbers of calls for each sequence. Returns whether
-    /// the snapshot lacks one of these calls.
-    ///
-    /// # Errors
-    /// A description, if the source never had these files at an allowed time.
+    /// the snapshot lacks one of these calls. Fails if the source never had these files at an allowed time.
     pub fn compare(&self, snapshot: &ContentTree, calls: &[RangeInclusive<usize>]) -> Result<bool, String> {
         let files_of = |owner: Option<usize>| -> ContentTree {
             let owned = snapshot.iter().filter(|(path, _)| sequence_of(path) == owner);

@@ -25,10 +25,7 @@ const RACERS: usize = 3;
 /// Pause after a race.
 const PAUSE_MS: Range<u64> = 0..600;
 
-/// Creates the directory.
-///
-/// # Errors
-/// Until the cluster has its format level and its totals.
+/// Creates the directory. Fails until the cluster has its format level and its totals.
 pub async fn prepare(state: &ScenarioState, client: &Client) -> Result<()> {
     let directory = client.mkdir_all(LIMITED).await?;
     client.set_quota(LIMITED, Quota::new(Some(LIMIT_BYTES), Some(LIMIT_FILES))).await?;
@@ -37,9 +34,7 @@ pub async fn prepare(state: &ScenarioState, client: &Client) -> Result<()> {
 }
 
 /// Lets all clients write at once, and removes a file, until the rounds are over.
-///
-/// # Errors
-/// The first error that neither the quota nor an outage explains.
+/// Fails with the first error that neither the quota nor an outage explains.
 pub async fn race(state: &ScenarioState) -> Result<()> {
     let (clients, mut rng) = (join_all((0..RACERS).map(|_| connect_client())).await, state.rng(2));
     while !state.are_rounds_over.get() {

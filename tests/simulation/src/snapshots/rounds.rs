@@ -38,10 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two looks at the disks.
 const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The whole scenario.
-///
-/// # Errors
-/// The first call that fails, of any client.
+/// The whole scenario. Fails with the first error of any client.
 pub async fn run(state: &ScenarioState) -> Result<()> {
     let client = connect_client().await;
     let mut rounds = SnapshotRounds { state, client, rng: state.rng(0), kept: Vec::new(), made: 0 };

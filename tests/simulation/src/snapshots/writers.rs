@@ -23,9 +23,7 @@ const PAUSE_MS: Range<u64> = 0..60;
 const LONG_PAUSE: Duration = Duration::from_millis(400);
 
 /// Makes the calls of one sequence until the rounds are over. Several clients take turns.
-///
-/// # Errors
-/// The first error that no outage explains.
+/// Fails with the first error that no outage explains.
 pub async fn write(state: &ScenarioState, own: usize, clients: &[Client]) -> Result<()> {
     let mut rng = state.rng(10 + own as u64);
     let mut directories: Vec<String> = (0..PARTS).map(|part| sequence_directory(part, own)).collect();
@@ -86,9 +84,7 @@ async fn call(client: &Client, change: &SourceChange) -> Result<()> {
 }
 
 /// Compacts the directories of the sequences until the rounds are over: mostly in the source, sometimes in a snapshot.
-///
-/// # Errors
-/// If a directory cannot be compacted at all.
+/// Fails if a directory cannot be compacted at all.
 pub async fn compact(state: &ScenarioState) -> Result<()> {
     let (client, mut rng) = (connect_client().await, state.rng(1));
     while !state.are_rounds_over.get() {

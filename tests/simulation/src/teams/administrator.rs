@@ -25,9 +25,6 @@ const FREEING_DEADLINE: Duration = Duration::from_secs(90);
 const COLLECTION_TIME: Duration = Duration::from_secs(5);
 
 /// Runs through all phases.
-///
-/// # Errors
-/// Those of the calls.
 pub async fn run(state: &ScenarioState, neighbour: Option<Neighbour>) -> Result<()> {
     // The first metadata node saves the credentials.
     sleep(POLL_INTERVAL).await;

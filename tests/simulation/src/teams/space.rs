@@ -24,7 +24,6 @@ pub struct SpaceCheck {
 
 impl SpaceCheck {
     /// Whether a file has used the stripe.
-    #[must_use]
     pub fn was_committed(&self, stripe: StripeId) -> bool {
         self.ever_committed.contains(&stripe)
     }

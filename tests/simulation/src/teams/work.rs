@@ -32,7 +32,6 @@ pub struct TeamWork {
 
 impl TeamWork {
     /// Creates the work in the directory of a team.
-    #[must_use]
     pub fn new(client: Client, team: &str, quota_bytes: u64, seed: u64) -> Self {
         TeamWork { client, top: format!("/teams/{team}"), quota_bytes, rng: StdRng::seed_from_u64(seed) }
     }
@@ -71,9 +70,6 @@ impl TeamWork {
     }
 
     /// Writes new files until some wait in the write-back queue.
-    ///
-    /// # Errors
-    /// Those of the calls.
     pub async fn fill_queue(&self) -> Result<()> {
         let directory = format!("{}/{}/burst", self.top, DIRECTORIES[0]);
         self.client.mkdir_all(&directory).await?;
@@ -110,9 +106,6 @@ async fn describe(client: &Client, path: &str) -> Result<String> {
 }
 
 /// A line for everything below a directory.
-///
-/// # Errors
-/// Those of the calls.
 pub async fn describe_tree(client: &Client, top: &str) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     for entry in client.walk(top).try_collect::<Vec<_>>().await? {

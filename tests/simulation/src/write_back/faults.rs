@@ -49,7 +49,6 @@ pub struct FaultPlan {
 
 impl FaultPlan {
     /// Creates the plan for a cluster with so many clients with write-back, and storage nodes.
-    #[must_use]
     pub fn new(schedule: FaultSchedule, seed: u64, holders: usize, stores: usize) -> Self {
         let mut rng = StdRng::seed_from_u64(!seed);
         let kinds = [Some(MainFault::FullDisks), Some(MainFault::Crash), None, Some(MainFault::Silence)];

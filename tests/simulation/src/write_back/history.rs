@@ -25,7 +25,6 @@ pub enum WorkloadChange {
 
 impl WorkloadChange {
     /// The first path, and the one that the inode has afterwards.
-    #[must_use]
     pub fn paths(&self) -> [&str; 2] {
         match self {
             WorkloadChange::Rename(from, to) | WorkloadChange::Link(from, to) => [from.as_str(), to.as_str()],
@@ -90,13 +89,11 @@ pub struct ChangeHistory {
 
 impl ChangeHistory {
     /// Creates a history without changes.
-    #[must_use]
     pub fn new(client: usize) -> Self {
         ChangeHistory { client, trees: vec![ExpectedTree::new()], ..ChangeHistory::default() }
     }
 
     /// The tree after all changes.
-    #[must_use]
     pub fn latest(&self) -> &ExpectedTree {
         &self.trees[self.changes.len()]
     }
@@ -171,7 +168,6 @@ impl ChangeHistory {
 
     /// Checks a read that began after `from` changes, with `None` for a missing file. Returns `None` if the path has
     /// changed its inode since, so that any result is right.
-    #[must_use]
     pub fn allows_content(&self, from: usize, path: &str, content: Option<&[u8]>) -> Option<bool> {
         let possible: Vec<Option<&[u8]>> = self
             .lasting(from, path)?
@@ -184,7 +180,6 @@ impl ChangeHistory {
     }
 
     /// The same for the paths in a listing. A client that caches may still see removed names.
-    #[must_use]
     pub fn allows_listing(&self, from: usize, path: &str, listed: Option<&[String]>, caches: bool) -> Option<bool> {
         let trees = self.lasting(from, path)?;
         let Some(listed) = listed else { return Some(!trees[0].contains_key(path)) };
@@ -203,7 +198,6 @@ impl ChangeHistory {
 }
 
 /// The directory of a path.
-#[must_use]
 pub fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }

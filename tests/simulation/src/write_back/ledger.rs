@@ -83,14 +83,12 @@ pub struct Ledger {
 }
 
 /// The beginning of the names that a history has in [`MARKED`] and [`UNMARKED`].
-#[must_use]
 pub fn name_prefix(history: usize) -> String {
     format!("h{history}-")
 }
 
 impl Ledger {
     /// Creates the ledger for clients that have so many operations each.
-    #[must_use]
     pub fn new(machines: Arc<Machines>, clients: usize, operations: u64) -> Self {
         Ledger {
             machines,
@@ -126,7 +124,6 @@ impl Ledger {
     }
 
     /// Whether a fault may have cost a client its queue.
-    #[must_use]
     pub fn may_lose(&self, client: usize) -> bool {
         self.was_full || self.clients[client].has_crashed || self.clients[client].was_silent
     }
@@ -304,7 +301,6 @@ impl Ledger {
     }
 
     /// What the seed has exercised.
-    #[must_use]
     pub fn totals(&self) -> String {
         let stats = || self.clients.iter().map(|client| &client.stats).chain(&self.crashed_stats);
         let queued: u64 =

@@ -96,7 +96,6 @@ impl WriteBackScenario {
     }
 
     /// What the seed has exercised, as words of the form `name=count`.
-    #[must_use]
     pub fn totals(&self) -> String {
         self.ledger.lock().totals()
     }

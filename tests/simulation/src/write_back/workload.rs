@@ -32,7 +32,6 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The path of a directory with shared names.
-#[must_use]
 pub fn shared_directory(number: u32) -> String {
     format!("{MARKED}/shared-{number}")
 }
@@ -66,7 +65,6 @@ pub struct WriteBackWorkload {
 
 impl WriteBackWorkload {
     /// Begins a process of the client `own`.
-    #[must_use]
     pub fn new(ledger: SharedLedger, client: Client, own: usize, seed: u64) -> Self {
         let process = ledger.lock().begin_process(own, client.namespace().client_id());
         let history = ledger.lock().begin_history(own);

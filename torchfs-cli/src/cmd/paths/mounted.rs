@@ -32,25 +32,17 @@ enum Existence {
 
 impl MountPath {
     /// Finds the mount of an existing path, following links. A path in TorchFS is found if there is only one mount.
-    ///
-    /// # Errors
-    /// `NotFound` if the path does not exist or is on no mount; `Unavailable` if the mount hangs.
+    /// Fails with `NotFound` if the path does not exist or is on no mount, and `Unavailable` if the mount hangs.
     pub async fn find(path: &Path) -> CommandResult<MountPath> {
         MountPath::of(path, Existence::Required).await
     }
 
     /// Finds the mount of a path that may no longer exist. Links are followed in the part that exists.
-    ///
-    /// # Errors
-    /// As [`MountPath::find`].
     pub async fn find_gone(path: &Path) -> CommandResult<MountPath> {
         MountPath::of(path, Existence::Optional).await
     }
 
     /// Finds existing paths, and replaces patterns by the paths that match. Reports paths that are not found.
-    ///
-    /// # Errors
-    /// If stdout is closed.
     pub async fn find_all(
         global: &GlobalArgs,
         paths: &[PathBuf],
@@ -97,18 +89,12 @@ fn not_shown(mount: &MountedDirectory, path: &RemotePath) -> CommandError {
     CommandError::new(Exit::NotFound, format!("the mount on {point} shows only {directory}")).context(path)
 }
 
-/// Finds the only mount on this machine.
-///
-/// # Errors
-/// `NotFound` if there is no mount, `Usage` if there are several.
+/// Finds the only mount on this machine. Fails with `NotFound` if there is no mount, and `Usage` if there are several.
 pub fn only_mount() -> CommandResult<MountedDirectory> {
     only_of(mounted_directories()?)
 }
 
 /// The mounts that can show a path in TorchFS. Those of buckets cannot.
-///
-/// # Errors
-/// If the table of mounts cannot be read.
 pub fn cluster_mounts() -> CommandResult<Vec<MountedDirectory>> {
     let mut mounts = mounted_directories()?;
     mounts.retain(|mount| !matches!(bucket_url_of(&mount.point), Ok(Some(_))));

@@ -93,10 +93,7 @@ async fn is_directory(client: &Client, path: ArchiveSource) -> CommandResult<boo
 }
 
 impl UnpackPaths {
-    /// Finds the archives, and connects to the cluster.
-    ///
-    /// # Errors
-    /// If an archive does not exist, or may mean two files.
+    /// Finds the archives, and connects to the cluster. Fails if an archive does not exist, or may mean two files.
     pub async fn find(global: &GlobalArgs, args: &UnpackArgs) -> CommandResult<Self> {
         let (given, target) = sources_and_target(&args.paths)?;
         let (names, is_local) = (given.to_vec(), args.local);

@@ -68,8 +68,7 @@ pub struct PageQuery {
 }
 
 impl PageQuery {
-    /// # Errors
-    /// A sentence for the user.
+    /// The error is a sentence for the user.
     pub fn parse(query: &str) -> Result<Self, String> {
         let path = parameter(query, "path").unwrap_or_default();
         if path.len() > PATH_BYTES_MAX {

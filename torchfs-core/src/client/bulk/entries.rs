@@ -43,9 +43,6 @@ pub enum ExistingPermissions {
 }
 
 /// Creates different names in batches. Each succeeds or fails by itself.
-///
-/// # Errors
-/// If a whole batch fails.
 pub async fn create_entries(namespace: &Namespace, entries: &[EntryCreation]) -> Result<Vec<Result<Attr>>> {
     let ops_each = if entries.iter().all(|entry| entry.occupant == NameOccupant::Nothing) { 1 } else { 2 };
     let batches: Vec<_> =
@@ -70,9 +67,6 @@ pub async fn create_entries(namespace: &Namespace, entries: &[EntryCreation]) ->
 
 /// Repeats operations that have found their names taken, and replaces what has them. A file that keeps the permissions
 /// of a file also keeps its hard links, like with cp(1). The caller bounds the operations, which may need a lookup each.
-///
-/// # Errors
-/// If a whole batch fails.
 pub async fn replace_entries(
     namespace: &Namespace,
     ops: Vec<MetaOp>,

@@ -11,7 +11,6 @@ pub struct StripeRetention(#[expect(dead_code, reason = "the client counts its c
 
 impl Client {
     /// User and group that own the files and directories which this client creates by path.
-    #[must_use]
     pub fn owner(&self) -> (u32, u32) {
         self.creator.owner
     }
@@ -19,13 +18,11 @@ impl Client {
     /// Permission bits that new files and directories do not get; see [`ClientBuilder::umask`].
     ///
     /// [`ClientBuilder::umask`]: crate::client::ClientBuilder::umask
-    #[must_use]
     pub fn umask(&self) -> u32 {
         self.creator.umask
     }
 
     /// A clone whose new files and directories have another [owner](Client::owner) and [umask](Client::umask).
-    #[must_use]
     pub fn with_creator(&self, owner: (u32, u32), umask: u32) -> Client {
         Client { creator: FileCreator { owner, umask: umask & 0o777 }, ..self.clone() }
     }
@@ -33,7 +30,6 @@ impl Client {
     /// A clone for one upload. The cluster retains what is written with its [stripes](Client::stripes). When it and its
     /// clones are dropped, the stripes that were not committed are freed.
     #[doc(hidden)]
-    #[must_use]
     pub fn for_upload(&self) -> Client {
         Client { upload_stripes: Some(self.inner.stripes.with_new_owner()), ..self.clone() }
     }

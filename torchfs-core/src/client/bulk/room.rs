@@ -37,10 +37,7 @@ pub fn replaced_bytes(replaced: Option<&Attr>) -> u64 {
     replaced.map_or(0, |attr| if attr.nlink > 1 { u64::MAX } else { attr.allocated })
 }
 
-/// Returns the bytes that the quotas permit beyond the need.
-///
-/// # Errors
-/// `NoSpace` for a quota and for the cluster; errors of metadata.
+/// Returns the bytes that the quotas permit beyond the need. Fails with `NoSpace` for a quota and for the cluster.
 pub fn check_room(client: &Client, need: RoomNeed) -> BoxFuture<'_, Result<u64>> {
     Box::pin(async move {
         let rest = match check_quota(client, need).await {
@@ -105,9 +102,6 @@ impl StreamRoom {
     }
 
     /// Checks that the content may have this length.
-    ///
-    /// # Errors
-    /// As [`check_room`].
     pub async fn admit(&mut self, client: &Client, bytes: u64) -> Result<()> {
         if bytes > self.permitted_bytes {
             self.permitted_bytes = bytes.saturating_add(check_room(client, RoomNeed { bytes, ..self.need }).await?);
@@ -116,9 +110,6 @@ impl StreamRoom {
     }
 
     /// Checks content of which nothing is sent yet, and whose length is known.
-    ///
-    /// # Errors
-    /// As [`check_room`].
     pub async fn admit_whole(&self, client: &Client, bytes: u64) -> Result<()> {
         check_room(client, RoomNeed { bytes, unsent_bytes: bytes, ..self.need }).await.map(drop)
     }

@@ -46,9 +46,7 @@ impl StripeSender {
     }
 
     /// Waits until at most `stripes_max` stripes are in flight.
-    ///
-    /// # Errors
-    /// The first error of a stripe. The content then lacks it for good.
+    /// Fails with the first error of a stripe. The content then lacks that stripe for good.
     pub async fn wait(&mut self, stripes_max: usize) -> Result<()> {
         loop {
             let is_full = self.sending.len() > stripes_max;

@@ -5,9 +5,7 @@ use crate::error::{IfFound, Result};
 
 impl File {
     /// Asks metadata for the file again if the client has another token than at the open or the last check.
-    ///
-    /// # Errors
-    /// `PermissionDenied` if the file is not in the new scope; other errors of metadata.
+    /// Fails with `PermissionDenied` if the file is not in the new scope.
     #[doc(hidden)]
     pub async fn check_access(&self) -> Result<()> {
         let token = self.client.namespace().token();

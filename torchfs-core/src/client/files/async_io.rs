@@ -74,7 +74,6 @@ impl File {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use]
     pub fn reader(&self) -> FileReader {
         self.reader_of(BoundVersion::following(self).filter(|_| self.mode == OpenMode::Read))
     }
@@ -104,7 +103,6 @@ impl File {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use]
     pub fn writer(&self) -> FileWriter {
         let position = if self.mode == OpenMode::Append { self.attr().size } else { 0 };
         FileWriter { file: self.clone(), position, buffer: BytesMut::new(), unstaged: None, write: None, commit: None }

@@ -134,10 +134,8 @@ impl File {
 
     /// Runs a periodic commit. If it fails, all data stays staged for the next commit. `committed` is called before
     /// another commit can begin.
-    ///
-    /// # Errors
-    /// `Conflict` if another commit is running. `Stale` if there are changes other than appended data, or another
-    /// client has committed. Otherwise as [`File::commit`].
+    /// Fails with `Conflict` if another commit is running. It also fails with `Stale` if there are changes other than
+    /// appended data, or another client has committed.
     pub(in crate::client) async fn commit_appended(&self, committed: impl FnOnce(&Attr)) -> Result<()> {
         let busy = |_| Error::new(ErrorKind::Conflict, "another commit is running");
         let _turn = self.open.commit_turn.try_acquire().map_err(busy)?;

@@ -92,9 +92,6 @@ impl File {
 
     /// Describes what a copy has put into a range of this file, without a request to storage. `None` if that has more
     /// than `staged_bytes_max` in the staging area, or stripes that only this process keeps alive.
-    ///
-    /// # Errors
-    /// If the staging area cannot be read.
     #[doc(hidden)]
     pub fn record_copy(&self, range: Range<u64>, staged_bytes_max: u64) -> BoxFuture<'_, Result<Option<CopyRecord>>> {
         Box::pin(async move {
@@ -120,9 +117,6 @@ impl File {
     }
 
     /// Repeats the copy of an earlier process. The commit fails if its stripes have been deleted since.
-    ///
-    /// # Errors
-    /// See [`File::write_mapped`].
     #[doc(hidden)]
     pub fn repeat_copy(&self, record: CopyRecord) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
@@ -146,9 +140,7 @@ impl File {
 
 impl SharedFile {
     /// Copies borrowed stripes to new ones, if they are uncommitted and were borrowed at least `age` ago.
-    ///
-    /// # Errors
-    /// If the data cannot be read or stored now. Stripes that were already copied stay copied.
+    /// Fails if the data cannot be read or stored now. Stripes that were already copied stay copied.
     pub async fn copy_borrowed(&self, client: &Client, age: Duration) -> Result<()> {
         loop {
             let turn = self.commit_turn.acquire().await;

@@ -29,9 +29,6 @@ fn then(first: &AttrChange, second: &AttrChange) -> AttrChange {
 impl Vfs<'_> {
     /// Like [`Vfs::set_attr_inode`]. For a new file with nothing but uncommitted writes, metadata gets the change with
     /// the commit, or after half a second. Until then, only [`File::with_uncommitted`] shows it.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn set_attr_or_defer(self, ino: InodeId, change: AttrChange) -> Result<Attr> {
         let is_new =
             |open: &Arc<SharedFile>| open.name.get().is_some() && open.state().latest.attr.version == Version::NEW;

@@ -19,14 +19,12 @@ impl File {
     }
 
     /// Offset of the first data at or after `offset`. `None` if there is none.
-    #[must_use]
     pub fn next_data(&self, offset: u64) -> Option<u64> {
         let (data, _) = self.data_from(offset);
         data.first().map(|range| range.start)
     }
 
     /// Offset of the first hole at or after `offset`. The end of the file counts as a hole. `None` past the end.
-    #[must_use]
     pub fn next_hole(&self, offset: u64) -> Option<u64> {
         let (data, size) = self.data_from(offset);
         (offset < size)

@@ -104,19 +104,16 @@ impl File {
     }
 
     /// The inode number.
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.open.ino
     }
 
     /// The mode in which the file was opened.
-    #[must_use]
     pub fn mode(&self) -> OpenMode {
         self.mode
     }
 
     /// The attributes, including this client's uncommitted size and mtime.
-    #[must_use]
     pub fn attr(&self) -> Attr {
         self.open.state().attr()
     }
@@ -198,9 +195,6 @@ impl File {
     }
 
     /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the check for space to the commit.
-    ///
-    /// # Errors
-    /// The other errors of [`File::write_at`].
     #[doc(hidden)]
     pub fn write_mapped(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
@@ -210,9 +204,6 @@ impl File {
     }
 
     /// Repeats a write from the journal of a mount. It was admitted before, and needs no space on the local disk.
-    ///
-    /// # Errors
-    /// As [`File::write_mapped`].
     #[doc(hidden)]
     pub fn repeat_write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.stage(offset, data, PreferredStorage::Memory))
@@ -240,13 +231,11 @@ impl File {
 
     /// Whether the only uncommitted change is a truncation of all committed bytes.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_only_emptied(&self) -> bool {
         self.open.state().is_only_emptied()
     }
 
     /// Combines attributes from metadata with the size and times of the content that this file reads.
-    #[must_use]
     pub fn with_uncommitted(&self, attr: Attr) -> Attr {
         self.open.state().with_uncommitted(attr)
     }
@@ -267,14 +256,12 @@ impl File {
     }
 
     /// Whether an announced order contained the file when [reading began](File::begin_reading).
-    #[must_use]
     pub fn is_announced(&self) -> bool {
         self.reader.ordered.get().is_some()
             || self.cache_entry(&self.latest()).is_some_and(|place| place.is_announced())
     }
 
     /// The file that follows this one in an announced order.
-    #[must_use]
     pub fn next_announced(&self) -> Option<DataFile> {
         match self.reader.ordered.get() {
             Some(open) => open.next,
@@ -284,7 +271,6 @@ impl File {
 
     /// Calls `use_content` with the whole content of a file of at most 1 MiB. This works only if the cache can return
     /// the content at once and there are no uncommitted changes. Otherwise returns `None`; use [`File::read_at`] then.
-    #[must_use]
     pub fn with_content<T>(&self, use_content: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let base = {
             let state = self.open.state();
@@ -301,7 +287,6 @@ impl File {
     }
 
     /// Whether there are uncommitted changes.
-    #[must_use]
     pub fn is_dirty(&self) -> bool {
         self.open.state().is_dirty()
     }

@@ -29,7 +29,6 @@ pub struct OpenOptions {
 
 impl OpenOptions {
     /// All options are off. [`OpenOptions::open`] requires `read`, `write` or `append`.
-    #[must_use]
     pub fn new() -> Self {
         OpenOptions::default()
     }

@@ -39,7 +39,6 @@ impl File {
 
     /// Where an announced order had the file when [reading began](File::begin_reading), if that was in its turn.
     #[doc(hidden)]
-    #[must_use]
     pub fn order_position(&self) -> Option<OrderPosition> {
         match self.reader.ordered.get() {
             Some(open) => open.position.clone(),

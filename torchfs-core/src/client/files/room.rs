@@ -35,9 +35,8 @@ const SHORT_CREDIT_BYTES_MIN: u64 = 4096;
 
 impl File {
     /// Checks that a commit could store the file with these bytes.
-    ///
-    /// # Errors
-    /// `NoSpace` for a quota and for full storage nodes, `PermissionDenied` if the token may not write the file.
+    /// Fails with `NoSpace` for a quota and for full storage nodes, and `PermissionDenied` if the token may not write
+    /// the file.
     pub(super) async fn admit(&self, range: Range<u64>) -> Result<()> {
         let (size, is_paused) = {
             let mut state = self.open.state();

@@ -274,10 +274,7 @@ impl SharedFile {
         }
     }
 
-    /// The erasure code of this file's new stripes.
-    ///
-    /// # Errors
-    /// `Protocol` if metadata sent none.
+    /// The erasure code of this file's new stripes. Fails with `Protocol` if metadata sent none.
     pub fn profile(&self) -> Result<Profile> {
         let unsaid = || Error::new(ErrorKind::Protocol, format!("metadata sent no erasure code for file {}", self.ino));
         let present = self.present_profile.lock().and_then(|(profile, _)| profile);
@@ -429,9 +426,7 @@ impl OpenFileState {
     }
 
     /// Reserves staging space for `len` bytes of a write. `prefer` applies beyond the first bytes of the file.
-    ///
-    /// # Errors
-    /// If no staging file can be used.
+    /// Fails if no staging file can be used.
     pub fn reserve(
         &mut self,
         staging: &Arc<Staging>,

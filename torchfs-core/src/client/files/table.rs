@@ -87,9 +87,6 @@ impl Client {
 
     /// Moves all opens of an inode in this client to the newest version, and returns its attributes. Returns `None` if
     /// the file is not open.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn refresh(&self, ino: InodeId) -> Result<Option<Attr>> {
         let Some(open) = self.open_files().get(ino) else { return Ok(None) };
         let base = Arc::new(self.content().open(ino).await?);

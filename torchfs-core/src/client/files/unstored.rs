@@ -117,7 +117,6 @@ impl<'a> Vfs<'a> {
 
     /// Whether [`Vfs::require_stored`] may fail for any inode.
     #[doc(hidden)]
-    #[must_use]
     pub fn has_unstored_files(self) -> bool {
         let mut files = self.client.inner.unstored.0.lock();
         files.retain(|file| file.save.counts_at(now()));
@@ -125,9 +124,7 @@ impl<'a> Vfs<'a> {
     }
 
     /// Checks a file or directory before it gets another name. Metadata checks the marks that it has.
-    ///
-    /// # Errors
-    /// The error of the last save of the file, or of one below the directory.
+    /// Fails with the error of the last save of the file, or of one below the directory.
     #[doc(hidden)]
     pub async fn require_stored(self, moved: &Attr) -> Result<()> {
         let (namespace, is_directory) = (self.client.namespace(), moved.kind == FileKind::Directory);
@@ -148,9 +145,7 @@ impl<'a> Vfs<'a> {
     }
 
     /// [`Vfs::require_stored`] for a file that is about to be copied in place of a rename. It asks metadata too.
-    ///
-    /// # Errors
-    /// The error of the last save of the file.
+    /// Fails with the error of the last save of the file.
     #[doc(hidden)]
     pub fn require_unmarked(self, file: Attr) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {

@@ -31,7 +31,6 @@ impl Vfs<'_> {
 impl File {
     /// The number of all changes since the file was opened, unless a commit has covered them.
     #[doc(hidden)]
-    #[must_use]
     pub fn uncommitted_changes(&self) -> Option<u64> {
         let state = self.open.state();
         (state.is_dirty() || state.lost.is_some()).then_some(state.changes)
@@ -39,7 +38,6 @@ impl File {
 
     /// The directory and name under which this client has created the file.
     #[doc(hidden)]
-    #[must_use]
     pub fn created_as(&self) -> Option<&(InodeId, Name)> {
         self.open.name.get()
     }

@@ -169,9 +169,6 @@ impl StripeUpload {
 }
 
 /// Stores pieces contiguously in one stripe.
-///
-/// # Errors
-/// If staged bytes cannot be read; otherwise see [`StripeIo::write`].
 pub(in crate::client) fn store<'a>(
     stripes: &'a StripeIo,
     profile: Profile,
@@ -200,9 +197,7 @@ pub(in crate::client) fn store<'a>(
 }
 
 /// The concatenated bytes of pieces.
-///
-/// # Errors
-/// If staged bytes cannot be read, or bytes that were already sent cannot be fetched.
+/// Fails if staged bytes cannot be read, or bytes that were already sent cannot be fetched.
 pub(in crate::client) fn gather<'a>(stripes: &'a StripeIo, pieces: &'a [FilePiece]) -> BoxFuture<'a, Result<Bytes>> {
     Box::pin(async move {
         let total: u64 = pieces.iter().map(FilePiece::len).sum();

@@ -102,19 +102,16 @@ impl FoundIndex {
 }
 
 impl FrozenDirectory {
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.ino
     }
 
     /// [`SnapshotInfo::id`](crate::meta::SnapshotInfo::id).
-    #[must_use]
     pub fn snapshot_id(&self) -> String {
         self.found.lock().as_ref().map(|found| found.snapshot_id.clone()).unwrap_or_default()
     }
 
     /// What its index says, or why that cannot be used. `None` if it has none.
-    #[must_use]
     pub fn summary(&self) -> Option<Result<TreeSummary>> {
         let index = self.found.lock().as_ref()?.index.clone()?;
         Some(index.map(|index| index.head.summary(self.ino)))
@@ -372,9 +369,6 @@ impl FrozenDirectories {
     }
 
     /// Fills in the files that are in listings, and the archives that have their expected versions.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn resolve(
         &self,
         (paths, expected): (&[&[u8]], &[Option<DataFile>]),

@@ -99,12 +99,10 @@ impl DatasetView {
     }
 
     /// The number of rows, and their bytes.
-    #[must_use]
     pub fn totals(&self) -> (u32, u64) {
         (self.view.count, self.view.bytes)
     }
 
-    #[must_use]
     pub fn groups(&self) -> &[RowGroup] {
         &self.view.groups
     }

@@ -108,9 +108,6 @@ impl Client {
     }
 
     /// Like [`Client::fill_file`], but a small file waits for concurrent calls, and shares a stripe with their files.
-    ///
-    /// # Errors
-    /// As [`Client::fill_file`].
     #[doc(hidden)]
     pub async fn fill_packed(&self, ino: InodeId) -> Result<()> {
         self.vfs().open_inode(ino).await?.fill_at_pace(0..u64::MAX, FillPace::Packed).await
@@ -175,9 +172,6 @@ impl Client {
     }
 
     /// The record of an object at an origin, unless no file needs it any more. Concurrent calls share queries.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     #[doc(hidden)]
     pub async fn origin_object(&self, id: OriginObjectId) -> Result<Option<OriginObject>> {
         self.home().run(self.content().origins().object(id)).await

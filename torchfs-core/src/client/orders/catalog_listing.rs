@@ -26,10 +26,7 @@ use tokio::sync::Mutex as AsyncMutex;
 
 impl Orders {
     /// Returns a catalog of all files in the scope that `reader` may read. Reuses an existing catalog if nothing has
-    /// changed.
-    ///
-    /// # Errors
-    /// Errors of metadata, and `TooLarge` for too many files. For [`Scope::Tree`] also if the directory does not exist.
+    /// changed. Fails with `TooLarge` for too many files. [`Scope::Tree`] also fails if the directory does not exist.
     pub(super) async fn catalog(&self, scope: Scope, reader: &UserCredentials) -> Result<Arc<Catalog>> {
         let namespace = self.sources.namespace();
         if let Some(current) = self.catalogs.current(namespace, &scope, reader).await {

@@ -60,7 +60,6 @@ enum OrderEntries {
 impl EpochOrder {
     /// An order of paths from the root of the file system, with or without a leading `/`. Symbolic links to directories
     /// are followed, but the files themselves must not be links.
-    #[must_use]
     pub fn paths(epoch: u64, paths: impl Into<PathList>) -> EpochOrder {
         EpochOrder::of(epoch, OrderEntries::Paths(paths.into()))
     }
@@ -71,7 +70,6 @@ impl EpochOrder {
     /// paths (like `LC_ALL=C sort`, or Python's `sorted` for byte strings). The first file has index 0. Links to files
     /// and other entries are not counted. A file with several names is counted once per name. Snapshots below a live
     /// directory are left out, unlike in a [walk](crate::Client::walk).
-    #[must_use]
     pub fn indices(epoch: u64, directory: impl Into<Vec<u8>>, indices: Vec<u32>) -> EpochOrder {
         EpochOrder::of(epoch, OrderEntries::Indices { directory: directory.into(), indices })
     }
@@ -140,7 +138,6 @@ impl EpochOrder {
     }
 
     /// Number of the epoch.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }

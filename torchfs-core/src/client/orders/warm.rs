@@ -53,7 +53,6 @@ pub struct WarmOrder {
 
 impl WarmOrder {
     /// A file, or all files below a directory in the order of their paths.
-    #[must_use]
     pub fn below(path: impl Into<Vec<u8>>) -> WarmOrder {
         WarmOrder { path: path.into(), order: None, reader: UserCredentials::ROOT }
     }
@@ -85,7 +84,6 @@ pub struct Warming {
 
 impl Warming {
     /// The current progress.
-    #[must_use]
     pub fn warmth(&self) -> CacheCoverage {
         let _entered = self.home.enter();
         self.selection.add_to(self.warming.warmth())
@@ -240,10 +238,7 @@ pub(super) struct FileListing {
 }
 
 /// Lists a file, or all files below a directory that `reader` may read, in their current versions.
-///
-/// # Errors
-/// `NotFound` if the path does not exist, `PermissionDenied`, `InvalidInput` if it is neither a file nor a directory,
-/// `TooLarge` for too many files, or other errors of metadata.
+/// Fails with `InvalidInput` if the path is neither a file nor a directory, and `TooLarge` for too many files.
 pub(super) async fn list(
     namespace: &Namespace,
     catalogs: &Catalogs,
@@ -273,9 +268,6 @@ pub(super) async fn list(
 
 impl FileListing {
     /// An empty list.
-    ///
-    /// # Errors
-    /// None.
     pub fn nothing() -> Result<FileListing> {
         Ok(FileListing { files: Dataset::new(Vec::new())?, catalog: None })
     }

@@ -40,18 +40,12 @@ const REPEATED_PASSES_MAX: u32 = 8;
 
 impl Client {
     /// Attributes of the inode at a path. Symbolic links are followed.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn stat<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
         let path = path.path_bytes();
         self.existing(path).await.context(|| shown(path))
     }
 
     /// Attributes of the inode at a path. A symbolic link at the end is not followed.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn lstat<F>(&self, path: impl AsPath<F>) -> Result<Attr> {
         let path = path.path_bytes();
         self.existing_no_follow(path).await.map(|(attr, _)| attr).context(|| shown(path))
@@ -297,9 +291,6 @@ impl Client {
     }
 
     /// Changes attributes.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn set_attr<F>(&self, path: impl AsPath<F>, change: AttrChange) -> Result<Attr> {
         let path = path.path_bytes();
         let set = async { self.vfs().set_attr_inode(self.existing(path).await?.ino, change).await };
@@ -307,9 +298,6 @@ impl Client {
     }
 
     /// The erasure code of a file, or of new files in a directory.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn profile<F>(&self, path: impl AsPath<F>) -> Result<Profile> {
         let path = path.path_bytes();
         let profile = async { self.namespace().profile(self.existing(path).await?.ino).await };

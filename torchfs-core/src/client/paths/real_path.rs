@@ -9,9 +9,6 @@ use futures::future::BoxFuture;
 
 impl Client {
     /// A path without symbolic links, `.` and `..`, as the list of snapshots has them. It need not exist.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     #[doc(hidden)]
     pub fn real_path<'a>(&'a self, path: &'a RemotePath) -> BoxFuture<'a, Result<RemotePath>> {
         self.home().boxed(async move {

@@ -51,9 +51,7 @@ struct EmptiedDirectory {
 
 impl TreeRemoval<'_> {
     /// Removes some entries of the directory `parent`, whose path is `path`. Returns the number of removed names.
-    ///
-    /// # Errors
-    /// If a listing or a whole batch fails, and those of `on_failure`.
+    /// Fails if a listing, a whole batch or `on_failure` does.
     pub async fn remove(&mut self, parent: InodeId, path: &Path, entries: Vec<DirEntry>) -> Result<u64> {
         let path = RemotePath::new(path.as_os_str().as_bytes());
         self.remove_pages(TreePages::of_entries(self.client.namespace(), parent, path, entries)).await

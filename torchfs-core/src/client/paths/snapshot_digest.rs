@@ -142,7 +142,6 @@ impl Client {
 
 /// What an entry adds to a [`SnapshotDigest`]. Without a hash, it has that of `target`, which only links have.
 #[doc(hidden)]
-#[must_use]
 pub fn digest_record(kind: FileKind, hash: Option<ContentHash>, target: &[u8], path: &[u8]) -> Vec<u8> {
     let hash = hash.map_or_else(|| blake3::hash(target), Hash::from_bytes);
     [&[kind_letter(kind), b' '], hash.to_hex().as_bytes(), b" ", path, b"\0"].concat()

@@ -170,7 +170,6 @@ impl IndexBuild {
     }
 
     /// The size of the text files that [`IndexBuild::add_tree`] has found.
-    #[must_use]
     pub fn text_bytes(&self) -> u64 {
         self.texts.iter().map(|(_, _, size)| *size).fold(0, u64::saturating_add)
     }

@@ -25,7 +25,6 @@ impl SnapshotLineage {
         XattrName::new("user.torchfs.content.digest.lineage")
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         format!("{} {} {}", Hash::from(self.digest), self.originals.join(","), self.label).into_bytes()
     }

@@ -197,9 +197,6 @@ impl Client {
     }
 
     /// The snapshot that a file or directory is in, at any depth. `None` if it is in none. Symbolic links are followed.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn snapshot_info<F>(&self, path: impl AsPath<F>) -> Result<Option<SnapshotInfo>> {
         let path = path.path_bytes();
         let resolved = self.namespace().resolve(path).await.context(|| shown(path))?;
@@ -243,9 +240,6 @@ impl Client {
     }
 
     /// The number of snapshots in the cluster, and the space that only they use.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn snapshot_totals(&self) -> Result<SnapshotTotals> {
         self.meta().snapshot_totals().await
     }
@@ -304,9 +298,7 @@ impl Client {
     }
 
     /// [`Client::expand_pattern`], which also finds the paths that queued and running builds will get. These come first.
-    ///
-    /// # Errors
-    /// `NotFound` if nothing matches, or other errors of metadata.
+    /// Fails with `NotFound` if nothing matches.
     #[doc(hidden)]
     pub async fn expand_snapshot_pattern(&self, path: &RemotePath) -> Result<Vec<RemotePath>> {
         let namespace = self.namespace();

@@ -89,9 +89,7 @@ impl Client {
     }
 
     /// [`Client::expand_pattern`] for commands that only read. It takes `**/`, and braces in their written order.
-    ///
-    /// # Errors
-    /// As [`Client::glob`], and `NotFound` if the pattern or one of its alternatives matches nothing.
+    /// Fails with `NotFound` if the pattern or one of its alternatives matches nothing.
     #[doc(hidden)]
     pub async fn expand_sources(&self, path: &RemotePath) -> Result<Vec<RemotePath>> {
         let is_pattern = may_be_pattern(path.bytes()) && !self.is_version(path, PatternScope::Existing).await?;
@@ -147,9 +145,6 @@ impl Client {
 
     /// The files and bytes of a path and everything below it, except for the snapshots below it. [`UsageCounter`] also
     /// counts each directory.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn usage<F>(&self, path: impl AsPath<F>) -> Result<TreeUsage> {
         let mut counted = UsageCounter::default().count(self.namespace(), path).await?;
         Ok(counted.pop().map(|(_, usage)| usage).unwrap_or_default())

@@ -141,9 +141,7 @@ impl Client {
     }
 
     /// [`Client::restore_version`], which reports the entries that do not come back.
-    ///
-    /// # Errors
-    /// If the version itself cannot be restored, or metadata fails.
+    /// Fails if the version itself cannot be restored, or metadata fails.
     #[doc(hidden)]
     pub async fn undelete(&self, version: &FileVersion, path: &[u8]) -> Result<UndeleteReport> {
         let restore = async {
@@ -193,9 +191,6 @@ impl Client {
     }
 
     /// [`Client::restore_contents`], which reports the entries that do not come back.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     #[doc(hidden)]
     pub async fn undelete_contents(&self, path: &[u8]) -> Result<UndeleteReport> {
         let restore = async {

@@ -122,9 +122,6 @@ impl Client {
     }
 
     /// What was deleted and replaced in a directory, sorted by name. The directory may itself be an earlier version.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn versions_in(&self, directory: InodeId) -> Result<Vec<FileVersion>> {
         self.version_pages(directory).try_concat().await
     }
@@ -211,9 +208,6 @@ impl Client {
 
     /// Deletes earlier versions for good, with their earlier contents and everything that was deleted below them. Their
     /// space is free within seconds, unless a client reports them as open. Returns the number of versions.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn drop_versions(&self, versions: Vec<FileVersion>) -> Result<u64> {
         let (mut dropped, mut pages, mut directories) = (0, vec![versions], Vec::new());
         while let Some(versions) = pages.pop() {
@@ -243,9 +237,6 @@ impl Client {
 
     /// Resolves `PATH@VERSION` to the version. Returns `None` if there is no such version, or if a file has exactly this
     /// name.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub async fn named_version<F>(&self, path: impl AsPath<F>) -> Result<Option<FileVersion>> {
         let path = path.path_bytes();
         let Some((file, version)) = split_version(path) else { return Ok(None) };

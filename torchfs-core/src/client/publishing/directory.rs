@@ -213,13 +213,11 @@ fn unless_disturbed<T>(result: Result<T>) -> Result<Option<T>> {
 
 impl StagedDirectory {
     /// Where the new files belong.
-    #[must_use]
     pub fn path(&self) -> &RemotePath {
         &self.path
     }
 
     /// The inode at its path.
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.ino
     }
@@ -263,9 +261,6 @@ impl StagedDirectory {
     }
 
     /// Removes what is staged, for good. It never changes the target, so it may follow any result of a publication.
-    ///
-    /// # Errors
-    /// Errors of metadata.
     pub fn abort(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.client.discard_staged(&self.path.parent()).await })
     }

@@ -58,9 +58,6 @@ pub enum ReceiptState {
 
 impl Client {
     /// Reads the [receipt](PublishOptions::receipt) in a directory.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn receipt(&self, directory: InodeId) -> Result<ReceiptState> {
         match self.namespace().xattr(directory, XattrName::new(RECEIPT_ATTRIBUTE)?).await {
             Err(error) if error.kind() == ErrorKind::NoAttribute => Ok(ReceiptState::Open),

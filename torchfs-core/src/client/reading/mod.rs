@@ -39,13 +39,11 @@ pub struct BatchEntry<'a> {
 
 impl<'a> BatchEntry<'a> {
     /// A whole file.
-    #[must_use]
     pub fn file<F>(path: &'a (impl AsPath<F> + ?Sized)) -> Self {
         BatchEntry::range(path, 0, u64::MAX)
     }
 
     /// Up to `len` bytes at `offset`. A negative offset counts from the end. The range is cut at the end of the file.
-    #[must_use]
     pub fn range<F>(path: &'a (impl AsPath<F> + ?Sized), offset: i64, len: u64) -> Self {
         BatchEntry { path: without_scheme(path.path_bytes()), offset, len, expected: None, hash: None }
     }

@@ -98,13 +98,11 @@ impl Client {
 
     /// Progress of each epoch that was announced without a name, by number. A finished epoch is removed when the next
     /// one begins.
-    #[must_use]
     pub fn announced(&self) -> Vec<EpochProgress> {
         self.inner.cache.as_ref().map(Cache::progress).unwrap_or_default()
     }
 
     /// Progress of each epoch of each [name](EpochOrder::with_name).
-    #[must_use]
     pub fn announced_named(&self) -> Vec<(OrderName, EpochProgress)> {
         let mut progress = self.named_progress();
         progress.retain(|(name, _)| !self.inner.orders.finished.has(name));

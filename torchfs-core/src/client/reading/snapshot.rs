@@ -45,13 +45,11 @@ impl Client {
 
 impl FileSnapshot {
     /// The attributes of this version.
-    #[must_use]
     pub fn attr(&self) -> &Attr {
         &self.content.attr
     }
 
     /// A reader of this version, which begins at offset 0.
-    #[must_use]
     pub fn reader(&self) -> FileReader {
         self.open.reader_of(Some(BoundVersion::fixed(self.content.clone())))
     }
@@ -106,7 +104,6 @@ impl FileSnapshot {
     ///
     /// Batches of one client that name the same large ranges fetch them once. For that, one may wait up to five seconds for
     /// another to catch up.
-    #[must_use]
     pub fn open_batch(&self, ranges: &[(i64, u64)]) -> BatchReader {
         note_read();
         let cached = self.cached.clone().filter(|_| ranges.len() == 1);

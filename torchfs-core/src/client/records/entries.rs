@@ -27,19 +27,16 @@ impl PathList {
     }
 
     /// Number of paths.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
     /// Whether the list is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
     /// The path at an index.
-    #[must_use]
     pub fn get(&self, at: usize) -> Option<&[u8]> {
         let start = if at == 0 { 0 } else { *self.ends.get(at - 1)? };
         Some(&self.bytes[start..*self.ends.get(at)?])

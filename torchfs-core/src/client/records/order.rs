@@ -16,7 +16,6 @@ pub struct RecordRange {
 
 impl RecordRange {
     /// `len` bytes at `offset` of the file with the index `file`.
-    #[must_use]
     pub fn new(file: u32, offset: u64, len: u32) -> RecordRange {
         RecordRange { offset, file, len }
     }
@@ -39,7 +38,6 @@ impl RecordOrder {
     pub const FILES_MAX: u64 = 1 << 20;
 
     /// An epoch of the reader with this [name](crate::EpochOrder::with_name). The records refer to `paths`.
-    #[must_use]
     pub fn new(name: OrderName, epoch: u64, paths: impl Into<PathList>, records: Vec<RecordRange>) -> RecordOrder {
         let place = OrderPlace { name, epoch, workers: 1, batch_size: 1, continues: false };
         RecordOrder { place, paths: paths.into(), records }
@@ -74,7 +72,6 @@ impl RecordOrder {
     }
 
     /// The name of its reader.
-    #[must_use]
     pub fn name(&self) -> &OrderName {
         &self.place.name
     }

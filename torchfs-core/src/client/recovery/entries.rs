@@ -63,19 +63,16 @@ pub struct DamagedRecord {
 
 impl DamagedRecord {
     /// Identifies the record within its cache directory.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
     /// The reason it cannot be read.
-    #[must_use]
     pub fn error(&self) -> &Error {
         &self.error
     }
 
     /// The file with the written bytes at their offsets.
-    #[must_use]
     pub fn data_path(&self) -> PathBuf {
         path(&self.directory, &self.id, "data")
     }
@@ -101,9 +98,6 @@ pub fn unsaved_writes(cache_dir: &Path) -> Result<Vec<UnsavedWrite>> {
 }
 
 /// Lists the records in a cache directory that cannot be read. Blocks on the disk.
-///
-/// # Errors
-/// Errors of the operating system.
 pub fn damaged_records(cache_dir: &Path) -> Result<Vec<DamagedRecord>> {
     Ok(all_records(cache_dir)?.into_iter().filter_map(Result::err).collect())
 }
@@ -180,33 +174,28 @@ impl UnsavedWrite {
     }
 
     /// Identifies the write within its cache directory.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
     /// The file that was written to.
-    #[must_use]
     pub fn ino(&self) -> InodeId {
         self.record.ino
     }
 
     /// Whether these are the changes of a write-back queue, and not writes to one file. Its name then counts them.
-    #[must_use]
     pub fn is_queue(&self) -> bool {
         self.record.ino == WRITE_BACK_INODE
     }
 
     /// Whether the changes were not saved: their process was killed, or the disk was full. The changes of a
     /// [queue](UnsavedWrite::is_queue) [since then](UnsavedWrite::at) may be missing in the cluster. It can only be removed.
-    #[must_use]
     pub fn is_lost(&self) -> bool {
         self.lost_in.is_some()
     }
 
     /// The changes of a [lost](UnsavedWrite::is_lost) queue were in these directories. The cluster may lack some of
     /// them. A queue of release 0.3 names up to 64 directories at or above its changes.
-    #[must_use]
     pub fn lost_in(&self) -> &[InodeId] {
         self.lost_in.as_deref().unwrap_or_default()
     }
@@ -217,51 +206,43 @@ impl UnsavedWrite {
     }
 
     /// A name of the file with the inode of its directory, if known.
-    #[must_use]
     pub fn name(&self) -> Option<&(InodeId, Name)> {
         self.record.name.as_ref()
     }
 
     /// The version of the file that the write was based on.
-    #[must_use]
     pub fn version(&self) -> Version {
         self.record.version
     }
 
     /// The size of the file after this write.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.record.size
     }
 
     /// Number of bytes written.
-    #[must_use]
     pub fn written_bytes(&self) -> u64 {
         self.record.written_bytes()
     }
 
     /// Whether all written ranges lie behind the visible part of the old version: an append, or the content of an empty
     /// file.
-    #[must_use]
     pub fn is_append(&self) -> bool {
         let parts = &self.record.parts;
         !parts.is_empty() && parts.iter().all(|part| part.start >= self.record.visible)
     }
 
     /// The time at which it was saved. For a lost queue, the time since which it was not empty.
-    #[must_use]
     pub fn at(&self) -> Timestamp {
         self.record.at
     }
 
     /// The process that could not commit it.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         self.record.pid
     }
 
     /// The error of the commit.
-    #[must_use]
     pub fn why(&self) -> &str {
         &self.record.why
     }
@@ -284,9 +265,7 @@ impl UnsavedWrite {
     }
 
     /// Reads a range that is in the data file. Blocks on the disk.
-    ///
-    /// # Errors
-    /// `Corrupt` if the checksum does not match.
+    /// Fails with `Corrupt` if the checksum does not match.
     pub(in crate::client) fn read_saved(&self, range: Range<u64>, crc32c: u32) -> Result<Bytes> {
         let path = self.path("data");
         let file = File::open(&path).io(|| format!("open {}", path.display()))?;

@@ -101,9 +101,7 @@ impl RecoveryStore {
     }
 
     /// Saves written pieces of a file and returns their id. Removes the oldest writes to free space. Blocks on the disk.
-    ///
-    /// # Errors
-    /// `TooLarge` if the pieces alone exceed the limit; otherwise errors of the operating system.
+    /// Fails with `TooLarge` if the pieces alone exceed the limit.
     pub fn save(&self, staging: &Staging, record: RecoveryRecord, pieces: &[FilePiece]) -> Result<String> {
         let bytes = pieces.iter().filter(|piece| is_staged(piece)).map(FilePiece::len).sum();
         self.save_with(staging, record, bytes, &|file, path| {
@@ -166,9 +164,6 @@ impl RecoveryStore {
 
     /// Deletes all saved writes of a file of this cluster. Files of other clusters may have the same inode number.
     /// Blocks on the disk.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub fn remove_writes_of(&self, ino: InodeId) -> Result<()> {
         let _turn = self.turn.lock();
         self.files.lock().remove(&ino);
@@ -187,9 +182,6 @@ impl RecoveryStore {
     }
 
     /// Deletes a saved write.
-    ///
-    /// # Errors
-    /// Errors of the operating system.
     pub fn remove(&self, id: &str) -> Result<()> {
         remove(&self.directory, id)
     }

@@ -26,9 +26,6 @@ pub struct SharedCopy<'a> {
 impl Client {
     /// Gives the copies that have more readers than their sources new stripes in place of those with other bytes. The client
     /// must be one [for this upload](Client::for_upload). Returns the bytes that it has stored again.
-    ///
-    /// # Errors
-    /// Errors of the cluster.
     #[doc(hidden)]
     pub fn separate_copies<'a>(&'a self, copies: Vec<SharedCopy<'a>>) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {

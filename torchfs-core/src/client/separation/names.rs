@@ -20,9 +20,6 @@ struct AddedName<'a> {
 impl Client {
     /// Call this before the operations are sent. It does nothing unless one of them gives an inode a new reader.
     /// Returns the bytes that it has stored again.
-    ///
-    /// # Errors
-    /// Errors of the cluster.
     #[doc(hidden)]
     pub fn separate_for<'a>(&'a self, ops: &'a [MetaOp]) -> BoxFuture<'a, Result<u64>> {
         self.home().boxed(async move {

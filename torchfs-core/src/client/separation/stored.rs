@@ -193,9 +193,6 @@ impl Client {
     }
 
     /// Lets a file read the same bytes from a stripe. Returns `false` if the file was changed or removed meanwhile.
-    ///
-    /// # Errors
-    /// Those of [`MetaOp::MoveExtents`].
     #[doc(hidden)]
     pub async fn move_extents(&self, file: FileKey, extents: Vec<Extent>, stripe: &Stripe) -> Result<bool> {
         self.apply_move(plain_move, file, extents, stripe).await

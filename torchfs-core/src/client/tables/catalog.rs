@@ -180,9 +180,7 @@ impl Catalogs {
     }
 
     /// The catalog of a table that is already there. Sends no request. It stays while an order needs it.
-    ///
-    /// # Errors
-    /// `TooLarge` for too many files.
+    /// Fails with `TooLarge` for too many files.
     pub async fn of_table(&self, namespace: &Namespace, table: Arc<FileTable>) -> Result<Arc<Catalog>> {
         let token = namespace.token();
         let before = self.known.lock().iter().rfind(|catalog| Arc::ptr_eq(&catalog.table, &table)).cloned();

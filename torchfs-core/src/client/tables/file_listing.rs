@@ -107,13 +107,11 @@ impl DatasetListing {
     }
 
     /// The number of files.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.table.sorted().len()
     }
 
     /// The size of the file at a position, and its relative path in two pieces.
-    #[must_use]
     pub fn get(&self, position: usize) -> (u64, [&[u8]; 2]) {
         let number = self.table.sorted()[position];
         (self.table.file(number).bytes, self.table.path(number))
@@ -138,19 +136,16 @@ impl DatasetListing {
     }
 
     /// A text that is equal for listings with equal paths.
-    #[must_use]
     pub fn digest(&self) -> String {
         format!("{:016x}", self.table.digest())
     }
 
     /// The number of symbolic links, which are not listed.
-    #[must_use]
     pub fn links(&self) -> u64 {
         self.table.links()
     }
 
     /// The number of pipes, sockets and devices, which are not listed.
-    #[must_use]
     pub fn special_files(&self) -> u64 {
         self.table.special_files()
     }
@@ -274,9 +269,6 @@ impl DatasetListings {
     }
 
     /// The file at each path, as far as the listings know it.
-    ///
-    /// # Errors
-    /// If metadata does not answer.
     pub async fn resolve(&self, namespace: &Namespace, paths: &[&[u8]]) -> Result<Vec<Option<FoundFile>>> {
         let mut found: Vec<Option<FoundFile>> = paths.iter().map(|_| None).collect();
         let slots: Vec<Arc<ListingSlot>> = self.slots.lock().iter().rev().cloned().collect();

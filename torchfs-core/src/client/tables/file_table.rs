@@ -117,17 +117,13 @@ impl FileTableBuilder {
     }
 
     /// The next page of a tree. Enters the directories that the user may list.
-    ///
-    /// # Errors
-    /// Errors of metadata, with the path of the directory.
     pub async fn next_page(&self, pages: &mut TreePages) -> Result<Option<TreePage>> {
         let page =
             pages.next_page_entering(&|_, attr| self.reader.may_read(attr) && self.reader.may_search(attr)).await;
         page.transpose().map_err(|(directory, error)| error.context(directory))
     }
 
-    /// # Errors
-    /// `TooLarge` for more than 4 GiB of names.
+    /// Fails with `TooLarge` for more than 4 GiB of names.
     pub fn add(&mut self, TreePage { ino, listing, .. }: TreePage) -> Result<()> {
         let directory = self.table.directory_numbers[&ino];
         for entry in &listing.entries {

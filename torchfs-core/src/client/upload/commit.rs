@@ -379,9 +379,7 @@ impl Upload {
 
 /// Creates the file of an upload, or changes the content of the one that is there. That file keeps the owner and
 /// permissions that it has now, however long the content took to write.
-///
-/// # Errors
-/// `IsDirectory` or `Exists` if something else has the name; errors of metadata.
+/// Fails with `IsDirectory` or `Exists` if something else has the name.
 async fn commit_at_path(upload: &Upload) -> Result<Attr> {
     let (namespace, inode, existing) = (upload.client.namespace(), upload.new_inode(), upload.options.existing);
     for _ in 0..COMMIT_ATTEMPTS {

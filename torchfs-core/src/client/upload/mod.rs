@@ -300,33 +300,28 @@ impl Upload {
     }
 
     /// The number of [buffered bytes](Upload::buffered_bytes) at which they are sent.
-    #[must_use]
     pub fn stripe_bytes(&self) -> u64 {
         content_bytes_per_stripe(self.profile)
     }
 
     /// The size of the content so far.
-    #[must_use]
     pub fn size(&self) -> u64 {
         let stored = self.sender.written.extents.last().map_or(0, Extent::end).max(self.sender.sent_bytes());
         self.sources.last().map_or(stored + self.buffered_bytes, |last| last.target().end)
     }
 
     /// Bytes that wait in memory for their stripe to fill.
-    #[must_use]
     pub fn buffered_bytes(&self) -> u64 {
         self.buffered_bytes
     }
 
     /// Whether the commit would store the buffered bytes in a stripe that other small files share.
-    #[must_use]
     pub fn is_small(&self) -> bool {
         self.sources.is_empty() && self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
     }
 
     /// The path, options and bytes of a [small](Upload::is_small) append.
     #[doc(hidden)]
-    #[must_use]
     pub fn small_append(&self) -> Option<(&[u8], UploadOptions, &[Bytes])> {
         let is_small_append =
             self.options.existing == ExistingFile::Append && self.is_small() && self.failure.is_none();

@@ -156,9 +156,6 @@ impl ChangeQueue {
 
 impl Client {
     /// As [`Client::sync`], but for the changes of all jobs of this client.
-    ///
-    /// # Errors
-    /// See [`Client::sync`].
     #[doc(hidden)]
     pub async fn sync_all_jobs(&self) -> Result<()> {
         let Some(queue) = self.queue() else { return Ok(()) };
@@ -167,7 +164,6 @@ impl Client {
 
     /// The error for the changes that this client has accepted and not stored, until they are replayed or discarded.
     #[doc(hidden)]
-    #[must_use]
     pub fn own_refusal(&self) -> Option<Error> {
         self.queue()?.state.lock().refusal(|refusal| !refusal.is_inherited)
     }
@@ -175,9 +171,7 @@ impl Client {
 
 impl Vfs<'_> {
     /// Call this before a write is accepted, because many programs ignore the result of close(2).
-    ///
-    /// # Errors
-    /// That of the file's commit, if a refused or lost queue stops it.
+    /// Fails like the file's commit if a refused or lost queue stops that.
     #[doc(hidden)]
     pub async fn require_settled(self, file: InodeId) -> Result<()> {
         let Some(queue) = self.client.queue().filter(|queue| !queue.is_empty()) else { return Ok(()) };

@@ -30,9 +30,6 @@ fn is_first_content(state: &OpenFileState) -> bool {
 impl File {
     /// The commit of [`File::close`]: like [`File::commit_changes`], but a small new file may only be
     /// [queued](Client::allow_write_back).
-    ///
-    /// # Errors
-    /// See [`File::commit`].
     #[doc(hidden)]
     pub async fn commit_or_queue(&self) -> Result<Option<Attr>> {
         if let Some(queue) = self.client.queue().filter(|queue| queue.is_private(self.ino()))

@@ -25,7 +25,6 @@ enum JobSource {
 
 impl Job {
     /// No later program may have the name `program`, also after a restart of the machine.
-    #[must_use]
     pub fn new(name: &str, program: Option<&str>) -> Job {
         Job { id: fnv1a(name), programs: [program.map(fnv1a), None] }
     }
@@ -42,7 +41,6 @@ impl Job {
     }
 
     /// The job of the running task.
-    #[must_use]
     pub fn current() -> Job {
         match SOURCE.try_with(|source| *source) {
             Ok(JobSource::Known(job)) => job,

@@ -376,7 +376,6 @@ impl Client {
     }
 
     /// The write-back queue; `None` unless it is [allowed](Client::allow_write_back).
-    #[must_use]
     pub fn write_back_stats(&self) -> Option<WriteBackStats> {
         Some(self.queue()?.state.lock().stats())
     }
@@ -393,9 +392,6 @@ impl Client {
     }
 
     /// The write-back setting of a directory, or of the directory of a file.
-    ///
-    /// # Errors
-    /// `NotFound`, or other errors of metadata.
     pub async fn write_back<F>(&self, path: impl AsPath<F>) -> Result<WriteBackSetting> {
         let call = async {
             let ino = self.stat(path.path_bytes()).await?.ino;

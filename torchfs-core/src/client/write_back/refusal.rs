@@ -61,10 +61,7 @@ impl QueueMarkGuard {
 impl Client {
     /// Sets the dirty marker for changes of the current job to a file in a directory. Returns `None` if that fails: the
     /// caller must then commit before it acknowledges. [`Client::sync`] clears the dirty marker once all guards are
-    /// dropped.
-    ///
-    /// # Errors
-    /// As [`Client::sync`], while the changes could depend on a refused or lost queue.
+    /// dropped. Fails like [`Client::sync`] while the changes could depend on a refused or lost queue.
     #[doc(hidden)]
     pub async fn hold_queue_mark(&self, directory: InodeId, file: InodeId) -> Result<Option<QueueMarkGuard>> {
         let Some((queue, _)) = self.inner.queue.get() else { return Ok(Some(QueueMarkGuard::default())) };

@@ -56,10 +56,7 @@ impl WrittenContent {
     }
 
     /// The extents of another file, for a copy that shares its stripes. Its commit fails with `Stale` if no file uses
-    /// one of them any more.
-    ///
-    /// # Errors
-    /// `Unsupported` if the file has bytes that are only at an origin; otherwise as [`FileContent::range`].
+    /// one of them any more. Fails with `Unsupported` if the file has bytes that are only at an origin.
     #[doc(hidden)]
     pub fn shared_with(file: &FileContent) -> Result<Self> {
         let at_origin = || Error::new(ErrorKind::Unsupported, "bytes that are only at their origin cannot be shared");
@@ -94,18 +91,12 @@ impl WrittenContent {
 }
 
 /// Stores a part in a stripe of its own.
-///
-/// # Errors
-/// See [`StripeIo::write`].
 pub async fn write_part(stripes: &StripeIo, profile: Profile, part: ContentPart) -> Result<WrittenContent> {
     let shape = StripeShape::for_content(profile, part.data.len() as u64);
     Ok(WrittenContent::in_stripe(stripes.write(shape, part.data).await?, 0, part.ranges))
 }
 
 /// Stores parts of different files in the stripe that they share.
-///
-/// # Errors
-/// See [`StripeIo::write`].
 pub async fn write_parts<T>(
     stripes: &StripeIo,
     mut packed: PackedStripe<(T, ContentPart)>,
@@ -121,9 +112,6 @@ pub async fn write_parts<T>(
 
 /// Stores a stripe that has these contents at these offsets, and zeros between them. Its encoder joins them, which keeps
 /// the copy off the threads of the runtime.
-///
-/// # Errors
-/// See [`StripeIo::write`].
 pub fn write_packed(
     stripes: &StripeIo,
     shape: StripeShape,

@@ -70,9 +70,6 @@ impl SmallWrites {
     }
 
     /// Stores a small content. It gets its own stripe if no other write is waiting.
-    ///
-    /// # Errors
-    /// See [`StripeIo::write`].
     pub async fn write(&self, content: SmallContent) -> Result<SmallWriteLocation> {
         self.gather.ask(content).await
     }

@@ -141,9 +141,6 @@ impl Staging {
 
     /// Runs `work`, which needs `bytes` bytes of disk space. If the disk is full or the process is out of descriptors, the
     /// cache frees some and `work` runs again.
-    ///
-    /// # Errors
-    /// Errors of `work`.
     pub fn with_room<T>(&self, bytes: usize, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         for _ in 0..ROOM_ROUNDS_MAX {
             match work() {
@@ -161,9 +158,8 @@ impl Staging {
     }
 
     /// Allocates a block of `len` bytes.
-    ///
-    /// # Errors
-    /// If the staging file cannot be created. `NoSpace` if its disk is set aside and the memory is full.
+    /// Fails if the staging file cannot be created. It also fails with `NoSpace` if its disk is set aside and the
+    /// memory is full.
     pub fn block(self: &Arc<Self>, len: usize, prefer: PreferredStorage) -> Result<Arc<Block>> {
         let place = match (self.health.require_in_use(), prefer) {
             (Ok(()), PreferredStorage::Memory) if self.take_memory(len as u64, 0) => {
@@ -286,9 +282,7 @@ impl Block {
     }
 
     /// Writes bytes to a part of the block that was not written before.
-    ///
-    /// # Errors
-    /// `NoSpace` if the disk of the staging directory is full and the cache cannot free enough space.
+    /// Fails with `NoSpace` if the disk of the staging directory is full and the cache cannot free enough space.
     pub fn write(&self, at: usize, bytes: &[u8]) -> Result<()> {
         assert!(at + bytes.len() <= self.len(), "{} bytes at {at} of a block of {}", bytes.len(), self.len);
         match &self.place {
@@ -313,10 +307,7 @@ impl Block {
         }
     }
 
-    /// Reads written bytes into `out`.
-    ///
-    /// # Errors
-    /// If the staging file cannot be read; `Corrupt` if it has other bytes.
+    /// Reads written bytes into `out`. Fails with `Corrupt` if the staging file has other bytes.
     pub fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
         match &self.place {
             BlockStorage::Memory(memory) => {
@@ -385,9 +376,7 @@ fn write_memory(memory: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 }
 
 /// Removes staging files of processes that died while creating them.
-///
-/// # Errors
-/// If the directory exists but cannot be read, or an entry cannot be removed.
+/// Fails if the directory exists but cannot be read, or an entry cannot be removed.
 pub(in crate::client) fn remove_leftovers(dir: &Path) -> Result<()> {
     private_dir::list(dir)?.iter().try_for_each(|path| private_dir::remove_file(path))
 }

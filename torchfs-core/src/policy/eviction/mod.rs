@@ -79,7 +79,6 @@ pub trait EvictionPolicy: Debug + Send {
 
 /// The first candidates that free `bytes` together, or `None` if all of them are not enough. Nothing is evicted by this
 /// call.
-#[must_use]
 pub fn select_victims(
     candidates: impl Iterator<Item = FileKey>,
     bytes: u64,
@@ -122,13 +121,11 @@ impl EvictionKind {
         [EvictionKind::Fifo, EvictionKind::Filo, EvictionKind::Lru, EvictionKind::Lfu, EvictionKind::Schedule];
 
     /// Its name.
-    #[must_use]
     pub fn name(self) -> &'static str {
         self.policy().name()
     }
 
     /// A policy with this name, for an empty cache.
-    #[must_use]
     pub fn policy(self) -> Box<dyn EvictionPolicy> {
         match self {
             EvictionKind::Fifo => Box::new(Fifo::default()),

@@ -180,9 +180,7 @@ impl<I: EntryIndex> OrderFollower<I> {
     }
 
     /// Adds an epoch, which replaces those with the same or a higher number, or a further part of the last one.
-    ///
-    /// # Errors
-    /// `InvalidInput` for a part of another epoch. Nothing changes then.
+    /// Fails with `InvalidInput` for a part of another epoch. Nothing changes then.
     pub fn announce(&mut self, header: PartHeader, entries: I::Entries) -> Result<()> {
         let epoch = header.epoch;
         let earlier = match self.parts.back() {

@@ -158,7 +158,6 @@ impl Prefetch {
         [Prefetch::None, Prefetch::Sequential, Prefetch::History, Prefetch::Schedule, Prefetch::Auto];
 
     /// Its name.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Prefetch::None => "none",
@@ -170,13 +169,11 @@ impl Prefetch {
     }
 
     /// Whether it uses [`PrefetchEvent::Listed`].
-    #[must_use]
     pub fn follows_listings(self) -> bool {
         matches!(self, Prefetch::Sequential | Prefetch::Auto)
     }
 
     /// A new policy with this name.
-    #[must_use]
     pub fn policy(self) -> Box<dyn PrefetchPolicy> {
         match self {
             Prefetch::None => Box::new(NoPrefetch),

@@ -124,7 +124,6 @@ impl Timeline {
     }
 
     /// When a file is read next.
-    #[must_use]
     pub fn next_use(&self, key: FileKey) -> NextUse {
         self.next_use_of(&mut FileLookup::new(key))
     }
@@ -173,7 +172,6 @@ impl Timeline {
     }
 
     /// What the announced orders say about a file that is opened now. `None` if they do not contain it.
-    #[must_use]
     pub fn announced_open(&self, key: FileKey) -> Option<AnnouncedOpen> {
         let current = self.epoch().filter(|_| self.next_use(key) != NextUse::Unknown)?;
         let next = self.follower.find(key).filter(|&place| !self.follower.is_repeated(key, place));
@@ -206,7 +204,6 @@ impl Timeline {
     }
 
     /// The file with the version that the announced orders contain, if any.
-    #[must_use]
     pub fn as_announced(&self, key: FileKey) -> Option<DataFile> {
         self.epochs().iter().find_map(|epoch| epoch.schedule().dataset().as_listed(key))
     }
@@ -218,44 +215,37 @@ impl Timeline {
 
     /// Increases whenever the next use of many files may have changed: an order was announced or removed, or the reader
     /// jumped.
-    #[must_use]
     pub fn revision(&self) -> u64 {
         self.follower.restarts() + self.changes
     }
 
     /// The number of the current epoch: that of the furthest entry that was read.
-    #[must_use]
     pub fn epoch(&self) -> Option<u64> {
         let at = self.follower.part_at(self.follower.reached().saturating_sub(1).max(self.low()));
         at.or(self.epochs().back()).map(|epoch| epoch.schedule().epoch())
     }
 
     /// The number of the last announced epoch.
-    #[must_use]
     pub fn last_epoch(&self) -> Option<u64> {
         self.epochs().back().map(|epoch| epoch.schedule().epoch())
     }
 
     /// The first place that may be unread.
-    #[must_use]
     pub fn low(&self) -> u64 {
         self.follower.low()
     }
 
     /// The places of the epoch that contains `place`.
-    #[must_use]
     pub fn epoch_places(&self, place: u64) -> Option<Range<u64>> {
         self.follower.part_at(place).map(|epoch| epoch.first..epoch.end())
     }
 
     /// The number of the epoch that contains `place`, and the total length of its entries.
-    #[must_use]
     pub fn epoch_bytes(&self, place: u64) -> Option<(u64, u64)> {
         self.follower.part_at(place).map(|epoch| (epoch.schedule().epoch(), epoch.schedule().bytes()))
     }
 
     /// The average length of an entry.
-    #[must_use]
     pub fn mean_bytes(&self) -> u64 {
         let bytes: u64 = self.epochs().iter().map(|epoch| epoch.schedule().bytes()).fold(0, u64::saturating_add);
         let entries: u64 = self.epochs().iter().map(|epoch| epoch.header.count).sum();
@@ -280,7 +270,6 @@ impl Timeline {
     /// together. The first span contains what all cursors have left behind.
     ///
     /// Empty while the opens do not follow the announced order.
-    #[must_use]
     pub fn reader_spans(&self) -> Vec<ReaderSpan> {
         self.follower.reader_spans()
     }

@@ -90,19 +90,16 @@ impl Dataset {
     }
 
     /// Its files, as listed.
-    #[must_use]
     pub fn files(&self) -> &[DataFile] {
         &self.list.files
     }
 
     /// The index of a file.
-    #[must_use]
     pub fn index_of(&self, key: FileKey) -> Option<u32> {
         self.list.index_of(key)
     }
 
     /// The file as it was listed: with that key or, if it has changed since, with another version.
-    #[must_use]
     pub fn as_listed(&self, key: FileKey) -> Option<DataFile> {
         let at = self.index_of(key).or_else(|| self.list.index_of_inode(key.ino))?;
         Some(self.files()[at as usize])
@@ -114,7 +111,6 @@ impl Dataset {
     }
 
     /// The total length of all files, at most `u64::MAX`. Sparse files can exceed that.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files().iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }
@@ -177,25 +173,21 @@ impl Schedule {
     }
 
     /// The number of its epoch.
-    #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// The files that it refers to.
-    #[must_use]
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
     }
 
     /// The order, as indices into the dataset.
-    #[must_use]
     pub fn order(&self) -> &[u32] {
         &self.order
     }
 
     /// How far opens may be out of order.
-    #[must_use]
     pub fn reorder(&self) -> u32 {
         self.reorder
     }
@@ -205,7 +197,6 @@ impl Schedule {
     }
 
     /// The total length of all entries.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -213,7 +204,6 @@ impl Schedule {
 
 /// Returns the order in which the workers of a data loader open the files of `order`. They get batches in turn and are
 /// equally fast.
-#[must_use]
 pub fn interleave(order: &[u32], workers: usize, batch: usize) -> Vec<u32> {
     let (workers, batch) = (workers.max(1), batch.max(1));
     let mut opened = Vec::with_capacity(order.len());

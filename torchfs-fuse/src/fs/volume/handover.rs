@@ -15,10 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Volume {
     /// Returns when the cluster or the journal has all changes. Later ones wait for the next server. `waits` is told
-    /// what takes long.
-    ///
-    /// # Errors
-    /// If no such moment comes. The mount then goes on.
+    /// what takes long. Fails if no such moment comes. The mount then continues.
     pub async fn hand_over(&self, mut waits: impl FnMut(&str)) -> Result<()> {
         let Some(journal) = self.journal.filter(|_| self.resends_requests()) else {
             return Err(Error::new(ErrorKind::Unsupported, "an upgrade needs Linux 6.9 or later: mount again instead"));

@@ -26,9 +26,7 @@ const LOSS_OF_ACCESS: &str = "the mount's server ended, and the token of the nex
 
 impl Volume {
     /// Prepares the client of a mount with a journal, before it gets the first request.
-    ///
-    /// # Errors
-    /// If the cluster does not answer. The next server can try again.
+    /// Fails if the cluster does not answer. The next server can try again.
     pub async fn take_over(&self, client: &Client) -> Result<()> {
         let Some(journal) = self.journal else { return Ok(()) };
         journal.attach(client);
@@ -61,10 +59,8 @@ impl Volume {
     }
 
     /// Waits until requests can be answered.
-    ///
-    /// # Errors
-    /// `Timeout` on a soft mount whose cluster does not answer. `PermissionDenied` if the next attempt to connect is
-    /// refused, so a call after `torchfs connect` gets no earlier refusal.
+    /// Fails with `Timeout` on a soft mount whose cluster does not answer. It also fails with `PermissionDenied` if the
+    /// next attempt to connect is refused, so a call after `torchfs connect` gets no earlier refusal.
     pub async fn wait_for_client(&self) -> Result<()> {
         let Some(kept) = self.kept.as_ref().filter(|_| self.client.connected().is_none()) else {
             self.client.wait().await;

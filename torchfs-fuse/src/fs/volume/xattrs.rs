@@ -45,10 +45,8 @@ impl Volume {
 
 /// Only `user.` and `trusted.` attributes are stored. Access control lists and security labels would also have to be
 /// enforced.
-///
-/// # Errors
-/// The same as on a local file system: `InvalidInput` for a namespace without a name, `Unsupported` for an unknown
-/// namespace, and `security` for `security.` attributes, which every file system has.
+/// Fails as on a local file system: with `InvalidInput` for a namespace without a name, and `Unsupported` for an
+/// unknown namespace. `security` is the error for `security.` attributes, which every file system has.
 fn check_xattr_name(name: &XattrName, security: ErrorKind) -> Result<()> {
     let bytes = name.as_bytes();
     let within = |namespace: &[u8]| bytes.strip_prefix(namespace);

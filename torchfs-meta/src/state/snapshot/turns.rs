@@ -22,9 +22,8 @@ use tracing::warn;
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Works until nothing is left to do.
-///
-/// # Errors
-/// If a step gets no answer, or another node leads. The next call repeats all interrupted builds from their start.
+/// Fails if a step gets no answer, or another node leads. The next call repeats all interrupted builds from their
+/// start.
 pub(crate) async fn run_snapshot_work(host: &dyn SnapshotHost) -> Result<()> {
     let mut worker = SnapshotWorker::default();
     while let Some(outcome) = worker.round(host).await? {

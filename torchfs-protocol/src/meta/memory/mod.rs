@@ -55,14 +55,12 @@ pub struct MemoryMeta {
 impl MemoryMeta {
     /// Creates a cluster with this erasure code on the root directory and without storage nodes. Nodes
     /// [register](MetaOp::Register) as in any cluster.
-    #[must_use]
     pub fn new(cluster: ClusterId, profile: Profile) -> Self {
         let model = Mutex::new(NamespaceModel::new(cluster, profile, Timestamp::default()));
         MemoryMeta { model, feed: ChangeFeed::new(0), leases: Leases::new(LEASE), recalls: RecallWaits::default() }
     }
 
     /// Creates a cluster with a random id, the default erasure code and `count` storage nodes, numbered from 1.
-    #[must_use]
     pub fn with_nodes(count: u32) -> Self {
         let meta = MemoryMeta::new(ClusterId::random(), Profile::DEFAULT);
         for number in 1..=count {
@@ -79,17 +77,11 @@ impl MemoryMeta {
     }
 
     /// Applies an operation that only the cluster itself may propose: see [`InternalOp`].
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub fn internal(&self, op: InternalOp) -> Result<OpReply> {
         self.model().run_internal(&op)
     }
 
     /// [`MetaStore::apply`] without waiting for clients with a lease or a delegation.
-    ///
-    /// # Errors
-    /// The error of the operation.
     pub fn apply_now(&self, command: &Command) -> Result<MetaResponse> {
         self.apply_numbered(command).map(|(response, _)| response)
     }
@@ -127,9 +119,6 @@ impl MemoryMeta {
     }
 
     /// [`MetaStore::query`] without waiting for clients with a delegation.
-    ///
-    /// # Errors
-    /// The error of the query.
     pub fn query_now(&self, query: &MetaQuery) -> Result<QueryReply> {
         if let Some(FeatureQuery::Changes { client, seen }) = query.feature() {
             let last = self.feed.last_change();

@@ -2,6 +2,8 @@
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::{MetaQuery, QueryReply};
 use crate::ids::{ClientId, InodeId, StripeId, Version};
 use crate::integrity::{FileHashes, ShardHash};
@@ -20,15 +22,12 @@ use crate::security::{TokenDescription, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of ids in [`FeatureQuery::OriginObjects`].
-#[doc(hidden)]
 pub const ORIGIN_OBJECTS_MAX: usize = 128;
 
 /// The version of an inode, and names and values of its extended attributes.
-#[doc(hidden)]
 pub type InodeXattrs = (Version, Vec<(XattrName, Vec<u8>)>);
 
 /// The payload of [`MetaQuery::Feature`]. It is answered with the [`FeatureAnswer`] of the same name.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FeatureQuery {
     /// The record of an origin. Fails with `NotFound` if there is none.
@@ -107,7 +106,6 @@ pub enum FeatureQuery {
 }
 
 /// The answer to the [`FeatureQuery`] of the same name.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FeatureAnswer {
     Origin(OriginRecord),

@@ -46,9 +46,7 @@ impl CacheNodeAccess {
     }
 
     /// Learns revocations when that is due, and follows the credentials of the client.
-    ///
-    /// # Errors
-    /// If the leader does not answer soon, because the next poll waits. The settings stay then.
+    /// Fails if the leader does not answer soon, because the next poll waits. The settings stay then.
     pub(super) async fn update(&self, meta: &MetaClient) -> Result<()> {
         let endpoint = meta.endpoint();
         let own = Arc::clone(&endpoint.security().borrow());

@@ -8,9 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::time::timeout;
 
 /// Listens at `listen`: `HOST:PORT`, or an IP address for a free port. Returns the listener and its address.
-///
-/// # Errors
-/// `InvalidInput` for an invalid address, and errors of the network.
+/// Fails with `InvalidInput` for an invalid address.
 pub(super) async fn open(listen: Option<&str>, meta_addrs: &[String]) -> Result<(BoxedListener, SocketAddr)> {
     let addr = match listen {
         Some(listen) => parse(listen).await?,

@@ -49,7 +49,6 @@ pub trait MetaService: Debug + Send + Sync + 'static {
         Err(Error::new(ErrorKind::Unsupported, "this node issues no certificates").into())
     }
     /// Issues a certificate to a peer that proves that it knows a secret of this node.
-    #[doc(hidden)]
     async fn join_with_secret(&self, _request: SecretJoinRequest) -> Result<SecretJoinReply, MetaFault> {
         Err(Error::new(ErrorKind::Unsupported, "this node admits no machines with a secret").into())
     }
@@ -63,14 +62,11 @@ pub trait MetaService: Debug + Send + Sync + 'static {
         Ok(Vec::new())
     }
     /// Tells which peer a client is, after a change or watch of it. `peer` is costly, so only holders are asked for it.
-    #[doc(hidden)]
     fn identify_client(&self, _client: ClientId, _peer: &dyn Fn() -> Option<ConnectedClient>) {}
     /// Tells which peer sends a heartbeat, before it is answered.
-    #[doc(hidden)]
     fn identify_store(&self, _beat: &Heartbeat, _peer: Option<ConnectedClient>) {}
     /// The service for a client of a token with a scope, whose certificate names these directories. If there is none, all
     /// its requests are refused.
-    #[doc(hidden)]
     fn scoped(self: Arc<Self>, _token: TokenId, _scope: Vec<ScopeDirectory>) -> Option<Arc<dyn MetaService>> {
         None
     }
@@ -85,7 +81,6 @@ pub trait MetaService: Debug + Send + Sync + 'static {
         false
     }
     /// Refuses a certificate whose token may have been revoked since the backup that was restored.
-    #[doc(hidden)]
     fn check_restored_token(&self, _subject: &Subject) -> Result<()> {
         Ok(())
     }
@@ -94,7 +89,6 @@ pub trait MetaService: Debug + Send + Sync + 'static {
         true
     }
     /// Fails unless this node leads. Unlike [`MetaService::leads`], it may ask the other nodes.
-    #[doc(hidden)]
     async fn confirm_leadership(&self) -> Result<(), MetaFault> {
         if self.leads() { Ok(()) } else { Err(MetaFault::NotLeader(None)) }
     }

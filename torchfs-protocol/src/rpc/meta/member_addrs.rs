@@ -105,7 +105,6 @@ impl MetaClient {
     }
 
     /// The addresses at which this client looks for metadata nodes, the last one that answered first.
-    #[must_use]
     pub fn addrs(&self) -> Vec<String> {
         let nodes = self.nodes.lock();
         let (before, from) = nodes.all.split_at(nodes.next);

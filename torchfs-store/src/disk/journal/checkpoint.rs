@@ -31,9 +31,6 @@ enum JournalTask {
 }
 
 /// Starts the journal's worker thread. It runs until the store is closed or dropped.
-///
-/// # Errors
-/// I/O errors.
 pub fn start_worker(inner: &Arc<Inner>) -> Result<()> {
     let (journal, store) = (inner.journal.clone(), Arc::downgrade(inner));
     let spawned = std::thread::Builder::new().name("journal".to_owned()).spawn(move || run(&journal, &store));
@@ -73,10 +70,7 @@ fn run(journal: &Journal, store: &Weak<Inner>) {
 }
 
 /// Checkpoints everything, ends the worker and closes the segments, so that the next start has nothing to replay. The
-/// store must not change any more.
-///
-/// # Errors
-/// I/O errors. Changes that were not checkpointed stay in the journal.
+/// store must not change any more. After a failure, changes that were not checkpointed stay in the journal.
 pub fn close(inner: &Inner) -> Result<()> {
     inner.journal.stop();
     let done = checkpoint_all(inner);
@@ -88,10 +82,7 @@ pub fn close(inner: &Inner) -> Result<()> {
     done
 }
 
-/// Checkpoints all current records.
-///
-/// # Errors
-/// I/O errors. Changes that were not checkpointed stay in the journal.
+/// Checkpoints all current records. After a failure, changes that were not checkpointed stay in the journal.
 pub fn checkpoint_all(inner: &Inner) -> Result<()> {
     inner.journal.state.lock().seal();
     checkpoint_sealed(inner)

@@ -151,7 +151,6 @@ enum AppendTarget {
 impl Journal {
     /// Creates a journal from free segments. Without segments, the worker creates them when the first small shard
     /// arrives.
-    #[must_use]
     pub fn new(settings: JournalSettings, segments: Vec<(Segment, SegmentEpoch)>) -> Self {
         let phase = if segments.is_empty() { JournalPhase::Absent } else { JournalPhase::Ready };
         let slots = segments.into_iter().map(|(segment, epoch)| SegmentSlot::free(Arc::new(segment), epoch)).collect();
@@ -169,9 +168,7 @@ impl Journal {
 
     /// Makes a record durable, together with the records of concurrent callers. Returns `None` if there is no free
     /// segment. The caller orders the changes of one shard. Blocking.
-    ///
-    /// # Errors
-    /// `Io` if this write or an earlier fsync failed.
+    /// Fails with `Io` if this write or an earlier fsync failed.
     pub fn append(
         &self,
         durable: &FsyncCoordinator,
@@ -204,24 +201,17 @@ impl Journal {
     }
 
     /// Returns whether a replay would put this shard.
-    #[must_use]
     pub fn replay_would_put(&self, shard: ShardId) -> bool {
         self.state.lock().last(shard) == Some(ShardChange::Put)
     }
 
     /// Waits until a replay would not delete this shard. Blocking.
-    ///
-    /// # Errors
-    /// See [`Journal::wait_until_absent`].
     pub fn wait_until_not_deleted(&self, shard: ShardId) -> Result<()> {
         let is_deleted = self.state.lock().last(shard) == Some(ShardChange::Delete);
         if is_deleted { self.wait_until_absent(shard) } else { Ok(()) }
     }
 
-    /// Waits until no live segment names the shard. Blocking.
-    ///
-    /// # Errors
-    /// `Timeout` if the checkpoints take too long.
+    /// Waits until no live segment names the shard. Blocking. Fails with `Timeout` if the checkpoints take too long.
     pub fn wait_until_absent(&self, shard: ShardId) -> Result<()> {
         let begin = Instant::now();
         let mut state = self.state.lock();

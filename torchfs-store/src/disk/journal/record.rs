@@ -28,7 +28,6 @@ pub struct SegmentEpoch(pub u64);
 
 impl SegmentEpoch {
     /// Returns the following epoch.
-    #[must_use]
     pub fn next(self) -> Self {
         SegmentEpoch(self.0 + 1)
     }
@@ -63,26 +62,22 @@ pub struct JournalRecord<'a> {
 
 impl<'a> JournalRecord<'a> {
     /// A record of a stored shard: what its file has before the data, and the data.
-    #[must_use]
     pub fn put(shard: ShardId, head: &'a [u8], data: &'a [u8]) -> Self {
         let body_checksum = crc32c::crc32c_append(crc32c::crc32c(head), data);
         JournalRecord { shard, change: ShardChange::Put, body: [head, data], body_checksum }
     }
 
     /// A record of a deletion.
-    #[must_use]
     pub fn delete(shard: ShardId) -> Self {
         JournalRecord { shard, change: ShardChange::Delete, body: [&[], &[]], body_checksum: crc32c::crc32c(&[]) }
     }
 
     /// The shard.
-    #[must_use]
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
     /// The change of the shard.
-    #[must_use]
     pub fn change(&self) -> ShardChange {
         self.change
     }
@@ -92,7 +87,6 @@ impl<'a> JournalRecord<'a> {
     }
 
     /// Bytes that the record takes in a segment.
-    #[must_use]
     pub fn padded_bytes(&self) -> usize {
         padded(self.body_bytes())
     }
@@ -137,7 +131,6 @@ pub struct RecordHeader {
 
 impl RecordHeader {
     /// Decodes the fixed part; `None` if the bytes are not a valid one.
-    #[must_use]
     pub fn decode(fixed: &[u8; FIXED_BYTES]) -> Option<Self> {
         if fixed[0..8] != RECORD_MAGIC || !is_sealed(fixed) {
             return None;
@@ -159,20 +152,17 @@ impl RecordHeader {
     }
 
     /// Returns whether `body` matches length and checksum.
-    #[must_use]
     pub fn is_body(&self, body: &[u8]) -> bool {
         body.len() == self.body_bytes && crc32c::crc32c(body) == self.body_checksum
     }
 
     /// Bytes that the record takes in a segment.
-    #[must_use]
     pub fn padded_bytes(&self) -> usize {
         padded(self.body_bytes)
     }
 }
 
 /// Encodes the first page of a segment.
-#[must_use]
 pub fn encode_segment(epoch: SegmentEpoch) -> Vec<u8> {
     let mut fixed = [0; FIXED_BYTES];
     fixed[0..8].copy_from_slice(&SEGMENT_MAGIC);
@@ -185,9 +175,7 @@ pub fn encode_segment(epoch: SegmentEpoch) -> Vec<u8> {
 }
 
 /// Decodes the epoch from the first page of a segment; `None` if the page is damaged.
-///
-/// # Errors
-/// `Protocol` for another format version.
+/// Fails with `Protocol` for another format version.
 pub fn decode_segment(fixed: &[u8; FIXED_BYTES]) -> Result<Option<SegmentEpoch>> {
     if fixed[0..8] != SEGMENT_MAGIC || !is_sealed(fixed) {
         return Ok(None);

@@ -32,9 +32,7 @@ struct LastRecord {
 }
 
 /// Replays the journal and empties it. Returns its segments; none if they must be created again.
-///
-/// # Errors
-/// `Protocol` for another format version, `Corrupt` for a journal of another node or cluster, or I/O errors. The
+/// Fails with `Protocol` for another format version, and `Corrupt` for a journal of another node or cluster. The
 /// journal is then unchanged.
 pub fn replay(
     data_dir: &DataDir,

@@ -27,9 +27,6 @@ pub struct Segment {
 
 impl Segment {
     /// Creates a segment durably, under another name until it is complete.
-    ///
-    /// # Errors
-    /// `NoSpace`, or I/O errors.
     pub fn make(path: &Path, bytes: u64, epoch: SegmentEpoch) -> Result<Self> {
         let temp = path.with_extension(TEMP_EXTENSION);
         let make = || -> std::io::Result<File> {
@@ -61,9 +58,6 @@ impl Segment {
     }
 
     /// Opens a segment; `None` if it does not exist. Removes an incomplete one.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn open(path: &Path) -> Result<Option<Self>> {
         // If this fails, the file only takes space.
         let _ = fs::remove_file(path.with_extension(TEMP_EXTENSION));
@@ -74,21 +68,17 @@ impl Segment {
     }
 
     /// The path of the segment.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The length of the segment.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Reads the current epoch from the first page; `None` if the page is damaged.
-    ///
-    /// # Errors
-    /// `Protocol` for another format version, or I/O errors.
+    /// Fails with `Protocol` for another format version.
     pub fn epoch(&self) -> Result<Option<SegmentEpoch>> {
         match self.fixed(0)? {
             Some(fixed) => decode_segment(&fixed).context(|| self.path.display()),
@@ -97,18 +87,12 @@ impl Segment {
     }
 
     /// Reads the epoch of the first record, if there is one. It replaces the epoch of a damaged first page.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn first_record(&self) -> Result<Option<SegmentEpoch>> {
         let fixed = self.fixed(PAGE_BYTES as u64)?;
         Ok(fixed.as_ref().and_then(RecordHeader::decode).map(|found| found.place.epoch))
     }
 
     /// Reads the record at offset `at` with its body; `None` if it is damaged or has another position.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn record(&self, at: u64, place: RecordPosition) -> Result<Option<(RecordHeader, Vec<u8>)>> {
         let Some(found) = self.fixed(at)?.as_ref().and_then(RecordHeader::decode).filter(|found| found.place == place)
         else {
@@ -124,18 +108,12 @@ impl Segment {
     }
 
     /// Writes records and makes them durable.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn append(&self, records: &[u8], at: u64) -> std::io::Result<()> {
         self.file.write_all_at(records, at)?;
         self.file.sync_data()
     }
 
     /// Starts a new epoch durably: the existing records become invalid.
-    ///
-    /// # Errors
-    /// I/O errors.
     pub fn reset(&self, epoch: SegmentEpoch) -> std::io::Result<()> {
         self.append(&encode_segment(epoch), 0)
     }

@@ -34,10 +34,7 @@ impl InputListing {
         InputListing { options, source: 0, inputs: Vec::new(), report: UnpackReport::default() }
     }
 
-    /// Adds the files of the next source.
-    ///
-    /// # Errors
-    /// If its listing is incomplete.
+    /// Adds the files of the next source. Fails if its listing is incomplete.
     pub async fn with(mut self, client: &Client, source: &CompressedSource, target: &RemotePath) -> Result<Self> {
         match source.clone() {
             CompressedSource::Stored(top) => self.add_stored(client, top, target).await?,
@@ -55,9 +52,7 @@ impl InputListing {
     }
 
     /// The files in the order of their outputs. Of several with one output, the first stays and the others fail.
-    ///
-    /// # Errors
-    /// `InvalidInput` if no file is compressed.
+    /// Fails with `InvalidInput` if no file is compressed.
     pub fn finish(mut self) -> Result<(Vec<TreeInput>, UnpackReport)> {
         if self.report.failed.is_empty() && !self.inputs.iter().any(TreeInput::is_compressed) {
             let message = "no file ends with .gz, .zst, .zstd, .bz2 or .xz; for archives, name them, as in DIR/*.tar; \

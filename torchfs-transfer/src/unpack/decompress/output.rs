@@ -31,9 +31,7 @@ pub enum OutputChange {
 }
 
 /// Creates or replaces the output of `input`, unless it is up to date.
-///
-/// # Errors
-/// If the input cannot be decoded to its end, or the cluster fails. No partial output is visible.
+/// Fails if the input cannot be decoded to its end, or the cluster fails. No partial output is visible.
 pub async fn write(
     client: &Client,
     input: &TreeInput,

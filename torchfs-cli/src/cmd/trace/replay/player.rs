@@ -64,9 +64,6 @@ impl TracePlayer {
     }
 
     /// Replays the trace. Blocks until it is complete or stopped.
-    ///
-    /// # Errors
-    /// If files cannot be created.
     pub fn play(&self) -> CommandResult<json::ReplayedJson> {
         let made_files = if self.args.make_files { self.make_files()? } else { 0 };
         let began = Instant::now();
