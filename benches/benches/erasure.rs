@@ -6,8 +6,8 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use std::hint::black_box;
 use torchfs_core::erasure::conformance::{bytes, encoded};
 use torchfs_core::erasure::{ErasureCode, code};
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::{Codec, Profile};
+use torchfs_protocol::integrity::ShardHash;
 
 const DATA: u8 = 4;
 const PARITY: u8 = 2;

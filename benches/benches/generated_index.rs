@@ -2,8 +2,8 @@
 //!
 //! Arguments: the path of a snapshot with small files, and the number of rows. `TORCHFS_META` names the cluster.
 
-use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::FileKind;
 
 const ROWS_PER_DIRECTORY: u64 = 100_000;
 

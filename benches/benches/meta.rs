@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use torchfs_benches::meta_cluster::{MetaCluster, bench_directory, inode, name};
 use torchfs_core::InodeId;
-use torchfs_core::meta::{IfExists, MetaOp, MetaSession, NewKind};
+use torchfs_protocol::meta::{IfExists, MetaOp, MetaSession, NewKind};
 
 const FOR: Duration = Duration::from_secs(5);
 const BATCH: usize = 500;

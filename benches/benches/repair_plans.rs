@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use torchfs_benches::meta_cluster::{MetaCluster, bench_directory, inode, name};
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::maintenance::MaintenanceOp;
-use torchfs_core::meta::{
-    Allocate, Allocation, ContentChange, Heartbeat, IfExists, MetaOp, MetaSession, NewKind, NodeLoad, OpReply, SetTime,
-};
-use torchfs_core::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER, SHARD_BYTES_MAX};
 use torchfs_core::{InodeId, NodeId, NodeUuid};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
+use torchfs_protocol::meta::{
+    Allocate, Allocation, ContentChange, Heartbeat, IfExists, MetaOp, MetaSession, NewKind, NodeLoad, OpReply, SetTime,
+};
+use torchfs_protocol::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER, SHARD_BYTES_MAX};
 
 const SHARD_BYTES: u64 = SHARD_BYTES_MAX as u64;
 const STRIPES_PER_FILE: u32 = 50;
@@ -74,7 +74,8 @@ impl GeneratedDisks {
         {
             let nodes =
                 nodes[..profile.shards()].iter().inspect(|node| self.count(**node, 1)).copied().map(Some).collect();
-            let hash = |index: usize| Some(torchfs_core::integrity::ShardHash::of(format!("{id} {index}").as_bytes()));
+            let hash =
+                |index: usize| Some(torchfs_protocol::integrity::ShardHash::of(format!("{id} {index}").as_bytes()));
             let hashes = (0..profile.shards()).map(hash).collect();
             stripes.push(Stripe { id, shape: StripeShape::for_content(profile, len), nodes, hashes });
             extents.push(Extent { offset: at * len, len: len as u32, stripe: id, stripe_offset: 0 });

@@ -26,11 +26,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::rpc::{Endpoint, Payload, Server, StoreClient};
-use torchfs_core::security::{CertificateAuthority, Encryption, Role, Subject, TlsConfig, TlsCredentials, TokenId};
-use torchfs_core::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 use torchfs_core::{ClusterId, Error, ErrorKind, NodeUuid, Result, ShardId, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::rpc::{Endpoint, Payload, Server, StoreClient};
+use torchfs_protocol::security::{CertificateAuthority, Encryption, Role, Subject, TlsConfig, TlsCredentials, TokenId};
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 
 const CLUSTER: ClusterId = ClusterId(1);
 const ANSWER_BYTES: usize = 1024 * 1024;

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::shard::ShardStore;
 use torchfs_core::{ClusterId, NodeId, ShardId, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::shard::ShardStore;
 use torchfs_store::disk::Registration;
 use torchfs_store::{DiskStore, StorageEngine};
 

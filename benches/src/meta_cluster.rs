@@ -7,10 +7,10 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use torchfs_core::MetaId;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{MetaSession, MetaStore, Name, NewInode, NewKind};
-use torchfs_core::rpc::{Endpoint, MetaClient};
-use torchfs_core::security::Encryption;
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
+use torchfs_protocol::meta::{MetaSession, MetaStore, Name, NewInode, NewKind};
+use torchfs_protocol::rpc::{Endpoint, MetaClient};
+use torchfs_protocol::security::Encryption;
 
 const NODES: u64 = 3;
 

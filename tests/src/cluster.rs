@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
-use torchfs_core::security::Keyring;
 use torchfs_core::{Client, ClientBuilder};
+use torchfs_protocol::security::Keyring;
 
 /// The exit codes that `torchfs --help` lists and the tests rely on.
 pub mod exit {

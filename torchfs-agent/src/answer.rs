@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::fmt::Write;
 use torchfs_core::Error;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Longest message of one entry's error. A batch may have 65,536 of them.
 const MESSAGE_CHARS_MAX: usize = 512;

@@ -14,8 +14,8 @@ use tokio::sync::{Notify, RwLock};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::client::{AppendHold, Job, QueueMarkGuard};
-use torchfs_core::meta::{Attr, Resolved};
 use torchfs_core::{BatchEntry, Client, Error, ErrorKind, InodeId, MemoryUse, Result, Upload, UploadOptions};
+use torchfs_protocol::meta::{Attr, Resolved};
 
 const REMEDY: &str = "the agent retries, and `torchfs agent stop` discards them";
 

@@ -4,8 +4,8 @@ use super::*;
 use tempfile::TempDir;
 use torchfs_core::ExistingFile;
 use torchfs_core::cache::Cache;
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// Has no timer, so the tests decide when it commits.
 async fn start() -> (Arc<BufferedAppends>, Client, TempDir) {

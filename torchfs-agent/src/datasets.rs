@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use torchfs_core::data::{RecordFile, RecordFiles, RecordRows, SampleSet, Source};
-use torchfs_core::meta::FROZEN_VERSION;
 use torchfs_core::{Progress, RecordOrder};
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 

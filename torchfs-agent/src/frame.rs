@@ -7,8 +7,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use torchfs_core::buffer_pool;
-use torchfs_core::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 /// How long the peer may take to send a request that it has begun, or to make room for more of an answer.
 const STALL_DEADLINE: Duration = Duration::from_secs(60);

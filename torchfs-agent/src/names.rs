@@ -13,10 +13,10 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::client::DatasetListing;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{AttrChange, DirEntry, FileKind, RenameMode, SetTime, Timestamp};
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{AttrChange, DirEntry, FileKind, RenameMode, SetTime, Timestamp};
 
 /// Paths that are removed at a time. Concurrent changes share requests to metadata.
 const REMOVALS_AT_A_TIME: usize = 128;

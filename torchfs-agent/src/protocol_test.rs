@@ -13,9 +13,9 @@ use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::cache::Cache;
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ErrorKind, MemoryBudget};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 const DEADLINE: Duration = Duration::from_secs(120);
 

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
-use torchfs_core::meta::FROZEN_VERSION;
-use torchfs_core::settings::{PATH_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_core::{BatchEntry, BatchReader, FileKey};
+use torchfs_protocol::meta::FROZEN_VERSION;
+use torchfs_protocol::settings::{PATH_BYTES_MAX, SHARD_BYTES_MAX};
 
 /// Memory for one entry of a batch besides its path: its file, extents and stripe, or its error.
 pub const ENTRY_BYTES: usize = 1024;

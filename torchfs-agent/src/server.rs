@@ -108,7 +108,7 @@ async fn accept_while_used(
     connections: &mut JoinSet<()>,
     idle: Duration,
 ) -> &'static str {
-    let connections_max = CONNECTIONS_MAX.min(torchfs_core::descriptors::limit() / 2);
+    let connections_max = CONNECTIONS_MAX.min(torchfs_protocol::descriptors::limit() / 2);
     let (mut accepted, mut used, mut checks) = (0, Instant::now(), interval(CHECK_INTERVAL));
     loop {
         tokio::select! {

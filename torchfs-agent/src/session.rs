@@ -18,8 +18,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use torchfs_core::BatchReader;
 use torchfs_core::cache::{AnsweredRequest, called_by};
 use torchfs_core::client::Job;
-use torchfs_core::settings::PATH_BYTES_MAX;
-use torchfs_core::waits::measured;
+use torchfs_protocol::settings::PATH_BYTES_MAX;
+use torchfs_protocol::waits::measured;
 
 /// Longest header of a request.
 const HEADER_BYTES_MAX: usize = 4 << 20;

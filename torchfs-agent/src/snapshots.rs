@@ -17,9 +17,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use torchfs_core::backoff::Backoff;
-use torchfs_core::meta::{FileKind, SnapshotInfo, SnapshotState, snapshot_name};
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, RemotePath, Result, SnapshotOptions};
+use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result, SnapshotOptions};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::{FileKind, SnapshotInfo, SnapshotState, snapshot_name};
 use torchfs_transfer::{
     IndexReport, RestoreOptions, TreeChangeKind, choose_restore_target, diff_trees, index_large_snapshot,
     index_snapshot, links_out_of, restore_snapshot,

@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::client::unsaved_writes;
 use torchfs_core::control::{self, ControlFile, OrderInput, ScheduleFile};
-use torchfs_core::latency::Latency;
 use torchfs_core::{Client, MemoryUse};
+use torchfs_protocol::latency::Latency;
 
 /// Memory that a connection may use for a request, and again for its answer, without a share of a pool.
 pub const OWN_BYTES: usize = 256 << 10;

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
-use torchfs_core::meta::Attr;
-use torchfs_core::{ErrorKind, ExistingFile, IfFound, Result, UploadOptions};
+use torchfs_core::{ErrorKind, ExistingFile, Result, UploadOptions};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::Attr;
 
 /// Memory that a request for copies may need: the extents of a batch, or a stripe that its source has released.
 pub const COPY_BYTES: usize = 16 << 20;

@@ -66,8 +66,8 @@ use torchfs_core::layout::Profile;
 use torchfs_core::placement::FailureDomain;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
-use torchfs_core::security::{Encryption, JoinToken};
 use torchfs_objects::Access;
+use torchfs_protocol::security::{Encryption, JoinToken};
 use values::PATH_RULES;
 
 /// A distributed file system for machine-learning training data.

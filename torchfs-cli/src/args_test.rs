@@ -281,7 +281,7 @@ fn sizes_are_binary_unless_the_unit_ends_with_b() {
 #[test]
 fn the_settings_of_repair_have_the_defaults_of_the_nodes() {
     let CliCommand::Up(up) = command(&["up", "--data", "d"]) else { panic!("another command") };
-    assert_eq!(up.repair_after.0, torchfs_core::settings::REPAIR_AFTER);
+    assert_eq!(up.repair_after.0, torchfs_protocol::settings::REPAIR_AFTER);
     let store = ["store", "--listen", "a:1", "--data", "d"];
     let CliCommand::Store(store) = command(&store) else { panic!("another command") };
     assert_eq!(store.background_rate.0, torchfs_store::BACKGROUND_BYTES_PER_SECOND);

@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     if matches!(cli.command, args::CliCommand::Mount(_)) {
         resident_pages::fault_in_zeroed_memory();
     }
-    if let Err(error) = torchfs_core::descriptors::raise_limit() {
+    if let Err(error) = torchfs_protocol::descriptors::raise_limit() {
         note!("torchfs: warning: {error}");
     }
     let command = cli.global.command.clone();

@@ -4,12 +4,12 @@ pub mod json;
 pub mod plot;
 
 pub use torchfs_core::messages::{count_text, counted, duration_text, short_time_text, size_text, time_text};
-pub use torchfs_core::text::{printable, shell_quoted_bytes as shell_quoted};
+pub use torchfs_protocol::text::{printable, shell_quoted_bytes as shell_quoted};
 
 use comfy_table::{CellAlignment, Table, presets};
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
-use torchfs_core::latency::LatencyStats;
-use torchfs_core::meta::{FileKind, StripeCondition};
+use torchfs_protocol::latency::LatencyStats;
+use torchfs_protocol::meta::{FileKind, StripeCondition};
 
 /// Buffered stdout.
 pub fn stdout() -> BufWriter<StdoutLock<'static>> {

@@ -6,11 +6,11 @@ use serde_json::{Value, json, to_value};
 use std::time::Duration;
 use torchfs_core::admin::{HealthFindings, HealthReport};
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::{
+use torchfs_core::{ClusterId, InodeId, MapVersion, MetaId, NodeId, NodeUuid, StripeId, Version};
+use torchfs_protocol::meta::{
     self, Attr, FsStat, Health, MachineHealth, MetaStatus, NodeLoad, NodeRecord, NodeState, RepairStatus,
     RetainedTotals, StorageHealth, StorageMachine, StoreStatus, Timestamp,
 };
-use torchfs_core::{ClusterId, InodeId, MapVersion, MetaId, NodeId, NodeUuid, StripeId, Version};
 
 #[test]
 fn short_sizes_are_those_of_coreutils() {

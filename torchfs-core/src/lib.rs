@@ -99,7 +99,7 @@
 //! | `cluster` | access to a cluster, with `cache` and `erasure` |
 //! | `cache` | the cache and its policies, over any store |
 //! | `erasure` | the erasure codes, without a runtime |
-//! | `test-util` | stores in memory, injected faults, and a conformance suite for each trait |
+//! | `test-util` | `Client::in_memory`, and a conformance suite for each policy |
 
 #![cfg_attr(
     not(feature = "client"),
@@ -174,14 +174,11 @@ pub use cache_group::{CacheGroupOptions, CacheGroupStats};
 pub use client::{
     AnnouncedOrder, BatchEntry, BatchPart, BatchReader, Client, ClientBuilder, DigestOptions, EpochOrder, ExistingFile,
     File, FileReader, FileSnapshot, FileWriter, LinkHandling, OpenMode, OpenOptions, PathList, PeriodicCommits, Pin,
-    PublishCondition, PublishOptions, RangeStreamOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest,
-    SnapshotOptions, StagedDirectory, Upload, UploadOptions, UploadWriter, WarmOrder, Warming, WriteBackStats,
+    PublishCondition, PublishOptions, ReceiptState, RecordOrder, RecordRange, SnapshotDigest, SnapshotOptions,
+    StagedDirectory, Upload, UploadOptions, UploadWriter, WarmOrder, Warming, WriteBackStats,
 };
 #[cfg(feature = "object-store")]
 pub use cluster_store::ClusterStore;
-#[cfg(feature = "cluster")]
-#[doc(hidden)]
-pub use memory::MemoryUse;
 #[cfg(feature = "cluster")]
 pub use memory::{MemoryBudget, MemoryStats};
 #[cfg(feature = "cluster")]
@@ -191,43 +188,88 @@ pub use remote_path::RemotePath;
 #[cfg(feature = "client")]
 #[doc(no_inline)]
 pub use torchfs_objects::Access;
-#[doc(hidden)]
-pub use torchfs_protocol::IfFound;
-#[cfg(feature = "cluster")]
-#[doc(hidden)]
-pub use torchfs_protocol::group;
 #[cfg(feature = "cluster")]
 #[doc(no_inline)]
 pub use torchfs_protocol::meta::{Attr, FileKind, LockMode};
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use torchfs_protocol::process_limit;
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use torchfs_protocol::serial;
-#[doc(hidden)]
-pub use torchfs_protocol::text_file;
 #[doc(inline)]
 pub use torchfs_protocol::{
     ClientId, ClusterId, Context, Error, ErrorKind, FileKey, InodeId, IoContext, MapVersion, MetaId, NodeId, NodeUuid,
     RequestId, Result, ShardId, StripeId, UserCredentials, Version,
 };
+pub use torchfs_protocol::{layout, placement};
+
+// For the front ends of this workspace.
 #[cfg(feature = "cluster")]
 #[doc(hidden)]
-pub use torchfs_protocol::{backoff, observe, patience, rpc};
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use torchfs_protocol::{blocking, descriptors, disk_monitor, latency, lock_file, metrics, private_dir, waits};
-#[cfg(feature = "cache")]
-#[doc(hidden)]
-pub use torchfs_protocol::{buffer_pool, direct_io};
-#[doc(hidden)]
-pub use torchfs_protocol::{checksum, integrity, text};
-pub use torchfs_protocol::{layout, placement, settings};
-#[cfg(feature = "cluster")]
-pub use torchfs_protocol::{meta, security, shard};
+pub use {client::RangeStreamOptions, memory::MemoryUse};
 
 // Modules whose items are at the top of this crate, or are not part of its interface.
 #[cfg(feature = "cluster")]
 use torchfs_protocol::gather;
 use torchfs_protocol::{credentials, error, ids};
+
+// The types of the wire that the signatures of this crate need.
+
+/// The limit on open file descriptors.
+#[cfg(feature = "cache")]
+pub mod descriptors {
+    pub use torchfs_protocol::descriptors::raise_limit;
+}
+
+/// The hashes of stored data.
+pub mod integrity {
+    pub use torchfs_protocol::integrity::ShardHash;
+}
+
+/// Distributions of latencies.
+#[cfg(feature = "cache")]
+pub mod latency {
+    pub use torchfs_protocol::latency::LatencyStats;
+}
+
+/// What the metadata service reports: files, versions, snapshots, quotas, nodes and health.
+#[cfg(feature = "cluster")]
+pub mod meta {
+    pub use torchfs_protocol::meta::{
+        Attr, AttrChange, ChangedObject, Content, DelegationHolder, DirEntry, FileKind, FileLock, FileVersion, FsStat,
+        Health, HolderIdentity, IfExists, Listing, LockAction, LockMode, LockOwner, MetaHealth, MetaMember,
+        MetaSession, MetaStatus, Name, NewInode, NewKind, NodeLoad, NodeRecord, NodeState, OriginId, OriginRecord,
+        OriginTotals, Quota, QuotaUsage, Redundancy, RenameMode, RepairStatus, RequestChanges, Resolved,
+        RestoredBackup, RetainedTotals, SetTime, SnapshotInfo, SnapshotState, SnapshotTotals, SnapshotUsage, Status,
+        StorageHealth, StoreStatus, StripeCondition, StripeUsage, Timestamp, VersionEnd, VersionListing, WatchAnswer,
+        WriteBackSetting, XattrMode, XattrName,
+    };
+}
+
+/// Counts and latencies of requests.
+#[cfg(feature = "cluster")]
+pub mod observe {
+    pub use torchfs_protocol::observe::RequestStats;
+}
+
+/// Joining a cluster, and the peers that are connected to it.
+#[cfg(feature = "cluster")]
+pub mod rpc {
+    pub use torchfs_protocol::rpc::{ConnectedClient, PeerInfo, PeerKind, PeerList, join};
+}
+
+/// Tokens, credentials, and the keyring of a user.
+#[cfg(feature = "cluster")]
+pub mod security {
+    pub use torchfs_protocol::security::{
+        AuthorityFingerprint, ClientAccess, ClusterContext, Encryption, JoinToken, Keyring, KnownCluster, Role,
+        ScopeDirectory, TlsCredentials, Token, TokenDescription, TokenGrant, TokenId, TokenSecret,
+    };
+}
+
+/// The scrubs of storage nodes.
+#[cfg(feature = "cluster")]
+pub mod shard {
+    pub use torchfs_protocol::shard::{ScrubRequest, ScrubStatus};
+}
+
+/// What a read has waited for.
+#[cfg(feature = "cache")]
+pub mod waits {
+    pub use torchfs_protocol::waits::Waits;
+}

@@ -1,10 +1,10 @@
 //! What the messages of the library and the commands share: numbers and times as text, and hints in errors.
 
 use crate::error::Error;
-use crate::meta::Timestamp;
 use std::error::Error as _;
 use std::fmt;
 use std::time::Duration;
+use torchfs_protocol::meta::Timestamp;
 
 /// What the user can do about an error. It is the end of the error's text.
 #[derive(Debug)]
@@ -45,7 +45,6 @@ pub fn split_hint(error: &Error) -> (String, Option<&str>) {
 }
 
 /// Whether an operation has failed because another client did not store its write-back queue in time.
-#[doc(hidden)]
 pub fn is_blocked_by_holder(error: &Error) -> bool {
     torchfs_protocol::holder_waits::blocking_holder(error).is_some()
 }

@@ -1,10 +1,10 @@
 //! [`RemotePath`]: a path in TorchFS, as opposed to one on this machine.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::text::printable;
 use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
+use torchfs_protocol::text::printable;
 
 /// A path in TorchFS. It begins with `/` and may contain any other bytes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

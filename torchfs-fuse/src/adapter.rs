@@ -38,9 +38,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime;
 use tokio_util::task::TaskTracker;
-use torchfs_core::meta::{AttrChange, LockAction, NewKind, RenameMode, XattrMode};
-use torchfs_core::settings::CLUSTER_ATTRIBUTE;
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::meta::{AttrChange, LockAction, NewKind, RenameMode, XattrMode};
+use torchfs_protocol::settings::CLUSTER_ATTRIBUTE;
 use torchfs_trace::TracedOp;
 
 /// The callbacks of one connection to the kernel.
@@ -375,7 +375,7 @@ impl Filesystem for Adapter {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (len, data) = (data.len() as u64, torchfs_core::buffer_pool::concat(&[data]));
+        let (len, data) = (data.len() as u64, torchfs_protocol::buffer_pool::concat(&[data]));
         let writer = WritingThread { thread: caller(request), descriptors: owner.map(|owner| owner.0) };
         let caller = (!write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)).then_some(writer);
         let call = call(TracedOp::Write, request, ino).through(handle).at(offset, len).timing_out(caller.is_some());

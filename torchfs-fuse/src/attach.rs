@@ -14,8 +14,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::text::shell_quoted;
 
 /// Mounts with type `fuse.SUBTYPE`, or continues a connection of `kept`, and serves requests in the background. Also
 /// returns the number of the device.

@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio_util::task::TaskTracker;
-use torchfs_core::private_dir::make_private;
 use torchfs_core::{IoContext, Result};
+use torchfs_protocol::private_dir::make_private;
 
 /// Subtype of these mounts: their type is `fuse.torchfs-control`.
 const SUBTYPE: &str = "torchfs-control";

@@ -26,8 +26,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime};
 use torchfs_core::client::MarkMirror;
-use torchfs_core::meta::ClientIdentity;
 use torchfs_core::{Client, ClientId, ClusterId, Error, ErrorKind, InodeId, IoContext, MemoryUse, Result};
+use torchfs_protocol::meta::ClientIdentity;
 
 /// The formats that this program reads. It writes the last.
 pub const JOURNAL_FORMATS: [u64; 1] = [1];

@@ -55,9 +55,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use torchfs_core::blocking::blocking;
 use torchfs_core::client::Outage;
 use torchfs_core::{Client, Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::blocking::blocking;
 
 /// How long operations in flight may take after the unmount, if the cluster answers.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(600);

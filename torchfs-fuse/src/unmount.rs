@@ -21,10 +21,10 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_core::blocking::blocking;
 use torchfs_core::config::mount_table::{MountInfo, mountpoints, topmost_mount};
-use torchfs_core::text::shell_quoted;
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::text::shell_quoted;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The subtype in the file system type `fuse.torchfs`.

@@ -9,14 +9,13 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheBuilder};
-use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
-use torchfs_core::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
-use torchfs_core::{
-    Client, ClientBuilder, ClientId, Error, ErrorKind, IfFound, IoContext, Progress, Result, private_dir,
-};
+use torchfs_core::{Client, ClientBuilder, ClientId, Error, ErrorKind, IoContext, Progress, Result};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::lock_file::{LOCK_FILE, lock_directory};
+use torchfs_protocol::security::{ClientAccess, Keyring, KnownCluster, Role, Subject, TlsCredentials, TokenId};
+use torchfs_protocol::{IfFound, private_dir};
 use torchfs_transfer::{Exclusions, import_listing};
 
 /// The entries of the directory of a bucket.
@@ -98,30 +97,6 @@ impl LocalBucket {
         })
     }
 
-    /// Names this listing. Each [`LocalBucket::open`] makes a new one.
-    #[doc(hidden)]
-    pub fn listing_id(&self) -> &str {
-        &self.listing_id
-    }
-
-    /// Continues with a listing in a directory, and sends no request to the bucket.
-    /// Fails with `Conflict` if the directory has lost that listing.
-    #[doc(hidden)]
-    pub async fn reopen(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
-        Self::start(directory.to_owned(), access, Some(listing_id.to_owned())).await
-    }
-
-    /// [Reopens](Self::reopen) the directory of a killed mount. That process keeps its locks as long as one of its
-    /// threads waits in the kernel, for a request that only its successor can answer.
-    #[doc(hidden)]
-    pub async fn take_over(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
-        match Self::reopen(directory, listing_id, access.clone()).await {
-            Err(error) if error.kind() == ErrorKind::Exists => replace_locks(&directory.join(NAMES), LOCK_DEPTH_MAX)?,
-            reopened => return reopened,
-        }
-        Self::reopen(directory, listing_id, access).await
-    }
-
     /// Without an id, it prepares a new listing.
     fn start(directory: PathBuf, access: Access, listing_id: Option<String>) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -168,14 +143,41 @@ impl LocalBucket {
         Cache::builder(Self::cache_dir(&self.directory))
     }
 
+    /// Stops the metadata node, and releases the directory. Dropping the handle loses nothing either.
+    pub async fn shutdown(self) -> Result<()> {
+        self.node.shutdown().await
+    }
+}
+
+#[doc(hidden)]
+impl LocalBucket {
+    /// Names this listing. Each [`LocalBucket::open`] makes a new one.
+    pub fn listing_id(&self) -> &str {
+        &self.listing_id
+    }
+
+    /// Continues with a listing in a directory, and sends no request to the bucket.
+    /// Fails with `Conflict` if the directory has lost that listing.
+    pub async fn reopen(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
+        Self::start(directory.to_owned(), access, Some(listing_id.to_owned())).await
+    }
+
+    /// [Reopens](Self::reopen) the directory of a killed mount. That process keeps its locks as long as one of its
+    /// threads waits in the kernel, for a request that only its successor can answer.
+    pub async fn take_over(directory: &Path, listing_id: &str, access: Access) -> Result<LocalBucket> {
+        match Self::reopen(directory, listing_id, access.clone()).await {
+            Err(error) if error.kind() == ErrorKind::Exists => replace_locks(&directory.join(NAMES), LOCK_DEPTH_MAX)?,
+            reopened => return reopened,
+        }
+        Self::reopen(directory, listing_id, access).await
+    }
+
     /// Where the [cache](Self::cache) is, before the bucket is open.
-    #[doc(hidden)]
     pub fn cache_dir(directory: &Path) -> PathBuf {
         directory.join(CACHE)
     }
 
     /// Makes a builder without addresses one of this bucket.
-    #[doc(hidden)]
     #[must_use]
     pub fn connecting(&self, builder: ClientBuilder) -> ClientBuilder {
         let keyring = Keyring::at(self.directory.join(NAMES).join(READER));
@@ -184,14 +186,8 @@ impl LocalBucket {
     }
 
     /// Waits until the metadata node fails, as when its disk does.
-    #[doc(hidden)]
     pub async fn wait_for_failure(&self) -> Error {
         self.node.wait_for_failure().await.context(format!("the names in {}", self.directory.display()))
-    }
-
-    /// Stops the metadata node, and releases the directory. Dropping the handle loses nothing either.
-    pub async fn shutdown(self) -> Result<()> {
-        self.node.shutdown().await
     }
 }
 

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use tempfile::TempDir;
 use torchfs_core::layout::Profile;
 use torchfs_core::placement::{LeastLoaded, PlacementPolicy};
-use torchfs_core::security::{CertificateAuthority, Encryption};
-use torchfs_core::{ClusterId, IoContext, Result, private_dir};
+use torchfs_core::{ClusterId, IoContext, Result};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::private_dir;
+use torchfs_protocol::security::{CertificateAuthority, Encryption};
 use torchfs_store::Capacity;
 
 /// Options of a [`LocalCluster`]. If the data directory already holds a cluster, unset options are taken from it.

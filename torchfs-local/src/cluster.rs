@@ -13,11 +13,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
-use torchfs_core::meta::NodeState;
 use torchfs_core::placement::PlacementPolicy;
-use torchfs_core::security::{CertificateAuthority, Encryption, Keyring, KnownCluster};
 use torchfs_core::{Client, ClientBuilder, Context, Error, ErrorKind, MetaId, Result};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
+use torchfs_protocol::meta::NodeState;
+use torchfs_protocol::security::{CertificateAuthority, Encryption, Keyring, KnownCluster};
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
 
 /// How long a node may take to start. This includes an election, and the registration of storage nodes.

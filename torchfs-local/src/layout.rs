@@ -6,11 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use tokio::net::TcpListener;
-use torchfs_core::blocking::blocking;
 use torchfs_core::layout::Profile;
-use torchfs_core::lock_file::lock_directory;
-use torchfs_core::private_dir::{foreign_entry, replace_file};
-use torchfs_core::{Error, ErrorKind, Result, private_dir};
+use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::lock_file::lock_directory;
+use torchfs_protocol::private_dir;
+use torchfs_protocol::private_dir::{foreign_entry, replace_file};
 
 /// First line of the file. The number is the format version.
 const MAGIC: &str = "torchfs local cluster 1";

@@ -47,15 +47,17 @@ mod verification;
 mod xml;
 
 pub use access::{Access, Environment};
-#[doc(hidden)]
-pub use lazy_source::{Delivery, LazySource};
 pub use object_info::ObjectInfo;
 pub use object_url::ObjectUrl;
-#[doc(hidden)]
-pub use provider::{url_list::PARTIAL_LIST_MARK, web::UrlListing};
 pub use source::ObjectSource;
 pub use target::ObjectTarget;
+
+// For the front ends of this workspace.
 #[doc(hidden)]
-pub use torchfs_protocol::text_file::decode_paths;
-#[doc(hidden)]
-pub use verification::{CHECKSUM_ATTEMPTS_MAX, ContentVerifier, PassRead, ReadPasses};
+pub use {
+    lazy_source::{Delivery, LazySource},
+    provider::url_list::PARTIAL_LIST_MARK,
+    provider::web::UrlListing,
+    torchfs_protocol::text_file::decode_paths,
+    verification::{CHECKSUM_ATTEMPTS_MAX, ContentVerifier, PassRead, ReadPasses},
+};

@@ -79,25 +79,6 @@ impl ObjectTarget {
         &self.source
     }
 
-    /// The objects whose keys begin with `directory/`.
-    #[doc(hidden)]
-    pub fn source_below(&self, directory: &str) -> ObjectSource {
-        self.source_at(&self.source.url().join(&format!("{directory}/")))
-    }
-
-    /// The objects below any prefix of this bucket.
-    #[doc(hidden)]
-    pub fn source_at(&self, url: &ObjectUrl) -> ObjectSource {
-        ObjectSource::new(url, Arc::new(self.bucket.with_url(url)))
-    }
-
-    /// Whether an object is safe under a key that was a directory a moment ago. SeaweedFS 4.18 removes empty directories
-    /// in the background, and then deletes such an object. It is known after a listing.
-    #[doc(hidden)]
-    pub fn can_replace_directories(&self) -> bool {
-        !self.bucket.is_seaweedfs.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
     /// Writes an object with one request, and returns its ETag. Unless it is empty, `label` is stored in the object's
     /// metadata, for [`ObjectSource::label`]. It is a word of printable ASCII.
     ///
@@ -142,27 +123,6 @@ impl ObjectTarget {
             Ok(etag)
         };
         Box::pin(upload).await
-    }
-
-    /// Whether `etag` proves that [`upload`](Self::upload) has written the bytes that `read` supplies. That needs an ETag
-    /// of MD5 hashes, as S3 gives it. For other ETags the answer is no.
-    #[doc(hidden)]
-    pub async fn is_etag_of<F, R>(&self, etag: &str, size: u64, read: F) -> Result<bool>
-    where
-        F: Fn(Range<u64>) -> R + Send + Sync,
-        R: Future<Output = Result<Bytes>> + Send,
-    {
-        let parts = part_ranges(size);
-        let suffix = if parts.len() > 1 { format!("-{}", parts.len()) } else { String::new() };
-        let digits = etag.strip_suffix(&suffix).filter(|digits| digits.len() == 32);
-        let Some(expected) = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()) else { return Ok(false) };
-        let mut hashes = Vec::new();
-        for range in parts {
-            let (_memory, bytes) = self.read_part(&read, range).await?;
-            hashes.push(md5_of(bytes).await?);
-        }
-        let whole = if let [only] = hashes[..] { only } else { md5_of(hashes.concat().into()).await? };
-        Ok(whole == expected.to_be_bytes())
     }
 
     /// Waits up to ten seconds until failed and dropped uploads are aborted. Call it before the process exits.
@@ -218,6 +178,45 @@ impl ObjectTarget {
 
     fn describe(&self, action: &str, key: &str, error: Error) -> Error {
         error.context(format!("{action} {}", self.bucket.shown(key)))
+    }
+}
+
+#[doc(hidden)]
+impl ObjectTarget {
+    /// The objects whose keys begin with `directory/`.
+    pub fn source_below(&self, directory: &str) -> ObjectSource {
+        self.source_at(&self.source.url().join(&format!("{directory}/")))
+    }
+
+    /// The objects below any prefix of this bucket.
+    pub fn source_at(&self, url: &ObjectUrl) -> ObjectSource {
+        ObjectSource::new(url, Arc::new(self.bucket.with_url(url)))
+    }
+
+    /// Whether an object is safe under a key that was a directory a moment ago. SeaweedFS 4.18 removes empty directories
+    /// in the background, and then deletes such an object. It is known after a listing.
+    pub fn can_replace_directories(&self) -> bool {
+        !self.bucket.is_seaweedfs.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Whether `etag` proves that [`upload`](Self::upload) has written the bytes that `read` supplies. That needs an ETag
+    /// of MD5 hashes, as S3 gives it. For other ETags the answer is no.
+    pub async fn is_etag_of<F, R>(&self, etag: &str, size: u64, read: F) -> Result<bool>
+    where
+        F: Fn(Range<u64>) -> R + Send + Sync,
+        R: Future<Output = Result<Bytes>> + Send,
+    {
+        let parts = part_ranges(size);
+        let suffix = if parts.len() > 1 { format!("-{}", parts.len()) } else { String::new() };
+        let digits = etag.strip_suffix(&suffix).filter(|digits| digits.len() == 32);
+        let Some(expected) = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()) else { return Ok(false) };
+        let mut hashes = Vec::new();
+        for range in parts {
+            let (_memory, bytes) = self.read_part(&read, range).await?;
+            hashes.push(md5_of(bytes).await?);
+        }
+        let whole = if let [only] = hashes[..] { only } else { md5_of(hashes.concat().into()).await? };
+        Ok(whole == expected.to_be_bytes())
     }
 }
 

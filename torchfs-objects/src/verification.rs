@@ -26,7 +26,6 @@ pub use verifier::ContentVerifier;
 use verifier::RangeChecksum;
 
 /// How often content is fetched until a checksum mismatch is an error.
-#[doc(hidden)]
 pub const CHECKSUM_ATTEMPTS_MAX: usize = 3;
 
 const CACHED_OBJECTS_MAX: usize = 32;

@@ -1,8 +1,8 @@
 //! What the nodes and the clients of a TorchFS cluster share: identifiers, errors, the interfaces to metadata and storage,
 //! and the network protocol.
 //!
-//! Programs use this crate through `torchfs-core`, which adds the client, the cache and the erasure codes, and re-exports
-//! these modules.
+//! Programs use this crate through `torchfs-core`, which adds the client, the cache and the erasure codes. Only the
+//! types that it re-exports are API. The rest may change with any release.
 //!
 //! # Features
 //!

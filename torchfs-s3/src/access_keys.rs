@@ -7,7 +7,8 @@ use std::fmt;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, private_dir, text_file};
+use torchfs_core::{Context, Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::{private_dir, text_file};
 
 const SECRET_CHARS_MIN: usize = 16;
 const LOGGED_FAULTS_MAX: usize = 10;

@@ -10,9 +10,10 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::blocking::blocking;
-use torchfs_core::settings::SHARD_BYTES_MAX;
-use torchfs_core::{Upload, metrics};
+use torchfs_core::Upload;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::metrics;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 const BLOCK_BYTES: u64 = 256 << 10;
 

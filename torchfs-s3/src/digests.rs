@@ -1,15 +1,15 @@
 //! [`ObjectDigests`] and [`ObjectPart`]: what clients verify an object with. docs/internals/on-disk-format.md has their
 //! formats.
 //!
-//! They are [digest attributes](torchfs_core::meta::publish::DIGEST_ATTRIBUTE_PREFIX), so they never describe other bytes.
+//! They are [digest attributes](torchfs_protocol::meta::publish::DIGEST_ATTRIBUTE_PREFIX), so they never describe other bytes.
 
 use crate::checksum::{ChecksumAlgorithm, ObjectChecksum};
 use crate::error::if_present;
 use std::ops::Range;
 pub use torchfs_core::keys::digests::{DIGESTS_ATTRIBUTE, PARTS_MAX, is_id};
 use torchfs_core::keys::digests::{ObjectAttribute, StoredDigests, parts_count, version_tag};
-use torchfs_core::meta::{Attr, XattrName};
 use torchfs_core::{Client, Error, ErrorKind, FileKey, Result};
+use torchfs_protocol::meta::{Attr, XattrName};
 
 /// The number of a page follows.
 const PARTS_ATTRIBUTE: &str = "user.torchfs.content.digest.parts.";

@@ -32,11 +32,12 @@ use hyper::{Method, Request, StatusCode};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::watch;
-use torchfs_core::blocking::blocking;
 use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::directories::is_only_prefix;
-use torchfs_core::meta::{Attr, FileKind, Timestamp};
-use torchfs_core::{Client, Error, ErrorKind, MemoryUse, metrics};
+use torchfs_core::{Client, Error, ErrorKind, MemoryUse};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Attr, FileKind, Timestamp};
+use torchfs_protocol::metrics;
 
 /// Concurrent metadata requests of one call.
 const REQUESTS_AT_A_TIME: usize = 64;

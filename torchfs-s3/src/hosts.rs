@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use torchfs_core::Client;
-use torchfs_core::meta::FileKind;
+use torchfs_protocol::meta::FileKind;
 
 const HOST_BYTES_MAX: usize = 253;
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);

@@ -4,7 +4,7 @@ use crate::error::{S3Error, S3Result};
 use crate::request::percent_decoded;
 use std::fmt;
 use torchfs_core::keys::{is_key_name, parents};
-use torchfs_core::settings::{NAME_BYTES_MAX, PATH_BYTES_MAX};
+use torchfs_protocol::settings::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 
 /// The name of a directory below the gateway's root.
 #[derive(Clone, Debug, PartialEq, Eq)]

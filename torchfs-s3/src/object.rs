@@ -4,8 +4,8 @@ use crate::digests::ObjectDigests;
 use torchfs_core::keys::digests::etag;
 use torchfs_core::keys::headers::ObjectHeaders;
 use torchfs_core::keys::object::StoredObject;
-use torchfs_core::meta::Attr;
 use torchfs_core::{Client, Result};
+use torchfs_protocol::meta::Attr;
 
 pub struct ObjectVersion {
     pub attr: Attr,

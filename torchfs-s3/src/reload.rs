@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use torchfs_core::blocking::blocking;
-use torchfs_core::{Result, private_dir};
+use torchfs_core::Result;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::private_dir;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

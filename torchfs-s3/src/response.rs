@@ -8,7 +8,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
-use torchfs_core::meta::Timestamp;
+use torchfs_protocol::meta::Timestamp;
 
 /// The last second of the year 9999.
 const SECONDS_MAX: i64 = 253_402_300_799;

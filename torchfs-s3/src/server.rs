@@ -24,7 +24,8 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use torchfs_core::{Client, Error, ErrorKind, IoContext, Result, descriptors, metrics, text_file};
+use torchfs_core::{Client, Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::{descriptors, metrics, text_file};
 
 const CONNECTIONS_MAX: usize = 1024;
 

@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
-use torchfs_core::meta::MetaSession;
-use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{NodeId, StripeId};
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::shard::ScrubControl;
 
 /// Each hourly task asks metadata about so many shards, and goes on there in the next hour.
 pub(crate) const HOURLY_SHARDS: usize = 32 * 1024;

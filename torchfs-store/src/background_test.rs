@@ -9,15 +9,15 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::sync::watch;
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::memory::MemoryMeta;
-use torchfs_core::meta::{ContentChange, IfExists, MetaSession, Name, NewInode, NewKind, NodeShard};
-use torchfs_core::shard::memory::MemoryStores;
-use torchfs_core::shard::{ScrubControl, ScrubRequest, ScrubStatus, ShardRead, ShardStores};
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, InodeId, NodeId, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::memory::MemoryMeta;
+use torchfs_protocol::meta::{ContentChange, IfExists, MetaSession, Name, NewInode, NewKind, NodeShard};
+use torchfs_protocol::shard::memory::MemoryStores;
+use torchfs_protocol::shard::{ScrubControl, ScrubRequest, ScrubStatus, ShardRead, ShardStores};
 
 /// The node on a disk. The others are 2 to 7.
 pub(crate) const OWN: NodeId = NodeId(1);

@@ -10,14 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
-use torchfs_core::blocking::blocking;
-use torchfs_core::meta::MetaSession;
-use torchfs_core::meta::maintenance::PeerUsage;
-use torchfs_core::rpc::{Endpoint, MetaClient, Security, are_outdated, authority_at, join, join_with_secret, renew};
-use torchfs_core::security::{
+use torchfs_core::{ClusterId, MapVersion, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::meta::maintenance::PeerUsage;
+use torchfs_protocol::rpc::{
+    Endpoint, MetaClient, Security, are_outdated, authority_at, join, join_with_secret, renew,
+};
+use torchfs_protocol::security::{
     Encryption, JoinSecret, Role, SecurityState, SeenCertificates, TlsConfig, TlsCredentials, TokenId,
 };
-use torchfs_core::{ClusterId, MapVersion, Result};
 use tracing::debug;
 
 /// The file in the data directory.

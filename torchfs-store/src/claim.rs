@@ -8,9 +8,9 @@ use crate::engine::usable_hash;
 use crate::inventory;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use torchfs_core::backoff::Backoff;
 use torchfs_core::layout::Stripe;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
+use torchfs_protocol::backoff::Backoff;
 use tracing::{info, warn};
 
 /// The low watermark that the leader sends between a restore and its confirmation.

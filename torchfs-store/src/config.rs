@@ -3,10 +3,10 @@
 use crate::disk::Capacity;
 use std::path::PathBuf;
 use torchfs_core::placement::FailureDomain;
-use torchfs_core::security::{Encryption, JoinToken, Keyring};
+use torchfs_protocol::security::{Encryption, JoinToken, Keyring};
 
 /// The default of [`StoreConfig::background_bytes_per_second`].
-pub const BACKGROUND_BYTES_PER_SECOND: u64 = torchfs_core::meta::maintenance::REPAIR_BYTES_PER_SECOND;
+pub const BACKGROUND_BYTES_PER_SECOND: u64 = torchfs_protocol::meta::maintenance::REPAIR_BYTES_PER_SECOND;
 
 /// Settings of a storage node.
 #[derive(Clone, Debug)]

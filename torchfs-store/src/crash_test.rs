@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use torchfs_core::checksum::block_checksums;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
-use torchfs_core::meta::{Command, MetaQuery, MetaResponse, MetaSession, MetaStore, QueryReply, ShardMove};
-use torchfs_core::shard::{ScrubRequest, ShardRead, ShardStores};
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{Error, ErrorKind, NodeId, Result, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{Command, MetaQuery, MetaResponse, MetaSession, MetaStore, QueryReply, ShardMove};
+use torchfs_protocol::shard::{ScrubRequest, ShardRead, ShardStores};
 
 /// More requests than the whole scenario has.
 const REQUESTS_MAX: i64 = 200;

@@ -3,12 +3,12 @@
 use async_trait::async_trait;
 use std::path::Path;
 use std::sync::Arc;
-use torchfs_core::blocking::blocking;
-use torchfs_core::disk_monitor::DiskMonitor;
-use torchfs_core::integrity::ShardHash;
-use torchfs_core::meta::NodeLoad;
-use torchfs_core::shard::ShardStore;
 use torchfs_core::{ClusterId, NodeId, NodeUuid, Result, ShardId};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::disk_monitor::DiskMonitor;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::NodeLoad;
+use torchfs_protocol::shard::ShardStore;
 
 /// Stores the shards of one node, and what the node must remember.
 #[async_trait]

@@ -12,9 +12,9 @@ use crate::heartbeat::delete_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_core::meta::{MetaQuery, MetaSession, QueryReply};
-use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
+use torchfs_protocol::meta::{MetaQuery, MetaSession, QueryReply};
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 use tracing::{info, warn};
 
 /// Garbage only costs space.

@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
-use torchfs_core::blocking::blocking;
-use torchfs_core::meta::{Heartbeat, HeartbeatReply, NodeLoad};
-use torchfs_core::metrics::{STORE_CAPACITY_BYTES, STORE_SHARDS, STORE_USED_BYTES};
-use torchfs_core::settings::HEARTBEAT_INTERVAL;
 use torchfs_core::{Error, ErrorKind, MapVersion, Result, ShardId, StripeId};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Heartbeat, HeartbeatReply, NodeLoad};
+use torchfs_protocol::metrics::{STORE_CAPACITY_BYTES, STORE_SHARDS, STORE_USED_BYTES};
+use torchfs_protocol::settings::HEARTBEAT_INTERVAL;
 use tracing::{error, info, warn};
 
 /// Maximum number of damaged shards in one heartbeat, to keep it small.

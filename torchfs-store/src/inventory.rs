@@ -11,9 +11,9 @@ use futures::{StreamExt, TryStreamExt};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::integrity::ShardHash;
-use torchfs_core::meta::{MetaSession, NodeShard};
 use torchfs_core::{NodeId, Result, ShardId, StripeId};
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::{MetaSession, NodeShard};
 use tracing::{info, warn};
 
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);

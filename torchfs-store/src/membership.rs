@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use torchfs_core::backoff::Backoff;
-use torchfs_core::blocking::blocking;
-use torchfs_core::meta::{MetaOp, MetaSession, OpReply};
 use torchfs_core::placement::FailureDomain;
-use torchfs_core::settings::NODE_DOWN_AFTER;
 use torchfs_core::{Context, Error, ErrorKind, NodeId, Result};
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{MetaOp, MetaSession, OpReply};
+use torchfs_protocol::settings::NODE_DOWN_AFTER;
 use tracing::{info, warn};
 
 /// Pause between attempts to register while another process is registered as this node.

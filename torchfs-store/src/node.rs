@@ -20,15 +20,15 @@ use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
-use torchfs_core::blocking::blocking;
-use torchfs_core::meta::{MetaSession, MetaStore};
-use torchfs_core::rpc::{
-    Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback, resolve,
-};
-use torchfs_core::security::{JoinSecret, SavedAddrs};
-use torchfs_core::shard::ScrubControl;
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{MetaSession, MetaStore};
+use torchfs_protocol::rpc::{
+    Endpoint, Introduction, Listener, MetaClient, PeerInfo, PeerKind, Server, StorePool, is_loopback, resolve,
+};
+use torchfs_protocol::security::{JoinSecret, SavedAddrs};
+use torchfs_protocol::shard::ScrubControl;
 use tracing::{info, warn};
 
 /// The file in the data directory with the addresses of the metadata nodes.

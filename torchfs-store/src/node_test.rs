@@ -16,18 +16,18 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::meta::{
+use torchfs_core::stripe::StripeIo;
+use torchfs_core::{ClusterId, Error, ErrorKind, MapVersion, NodeId, NodeUuid, Result, ShardId, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL, Heartbeat, HeartbeatReply, MetaOp, MetaQuery, MetaRequest,
     MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport, QueryReply,
     Watch, WatchAnswer,
 };
-use torchfs_core::rpc::{Endpoint, MetaFault, MetaService, Server, StorePool};
-use torchfs_core::security::{Encryption, Keyring};
-use torchfs_core::shard::memory::MemoryStores;
-use torchfs_core::shard::{ScrubControl, ShardRead, ShardStore, ShardStores};
-use torchfs_core::stripe::StripeIo;
-use torchfs_core::{ClusterId, Error, ErrorKind, MapVersion, NodeId, NodeUuid, Result, ShardId, StripeId};
+use torchfs_protocol::rpc::{Endpoint, MetaFault, MetaService, Server, StorePool};
+use torchfs_protocol::security::{Encryption, Keyring};
+use torchfs_protocol::shard::memory::MemoryStores;
+use torchfs_protocol::shard::{ScrubControl, ShardRead, ShardStore, ShardStores};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const PATIENCE: Duration = Duration::from_secs(20);

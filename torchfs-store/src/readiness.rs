@@ -3,8 +3,8 @@
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use torchfs_core::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
 use torchfs_core::{NodeId, Result, StripeId};
+use torchfs_protocol::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
 
 /// Stripes that were written without the node hold it while repair mends them. Repair looks every five seconds.
 const REPAIR_PATIENCE: Duration = Duration::from_secs(20);

@@ -8,13 +8,13 @@ use futures::StreamExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use torchfs_core::backoff::Backoff;
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::ShardMove;
-use torchfs_core::meta::maintenance::MaintenanceOp;
 use torchfs_core::{ErrorKind, NodeId, Result};
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::ShardMove;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
 use tracing::{debug, info, warn};
 
 /// Pause after the answer that there is nothing to repair.

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use torchfs_core::blocking::blocking;
-use torchfs_core::meta::MetaSession;
-use torchfs_core::security::TokenId;
-use torchfs_core::{NodeUuid, Result, private_dir};
+use torchfs_core::{NodeUuid, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::private_dir;
+use torchfs_protocol::security::TokenId;
 
 /// The file in the data directory. It has one token on each line.
 const FILE: &str = "revoked-tokens";

@@ -6,7 +6,7 @@
 //!
 //! - Shards from below format level 4 have no hash in metadata. The node reports it when it reads them. A small
 //!   node does so in the next pass, whenever their turn is.
-//! - An administrator can start a full pass, which reads all shards at once ([`torchfs_core::shard::ScrubControl`]).
+//! - An administrator can start a full pass, which reads all shards at once ([`torchfs_protocol::shard::ScrubControl`]).
 //! - For each shard, the node also reads one block of another shard of the same stripe. So the cluster notices a node
 //!   that has lost or discarded its data, even if that node reports nothing.
 //! - The node with the first shard of a stripe also checks that all parity fits the data, from the folds of the shards.
@@ -20,16 +20,16 @@ use std::future::ready;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep_until};
-use torchfs_core::backoff::Backoff;
-use torchfs_core::blocking::blocking;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::NodeShard;
-use torchfs_core::meta::maintenance::MaintenanceOp;
-use torchfs_core::metrics::STORE_DAMAGED_SHARDS;
 use torchfs_core::placement::stable_hash;
-use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{ErrorKind, NodeId, Result, ShardId, StripeId};
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::NodeShard;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
+use torchfs_protocol::metrics::STORE_DAMAGED_SHARDS;
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 use tracing::{debug, info, warn};
 
 /// Time in which every shard is read once.

@@ -10,8 +10,8 @@ use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::io::Read;
 use std::time::{Duration, SystemTime};
-use torchfs_core::meta::Name;
 use torchfs_core::{Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::meta::Name;
 
 /// The first bytes of every trace.
 pub const MAGIC: [u8; 8] = *b"TFSTRACE";

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// Maximum depth of directories. A longer chain is a loop, because paths are shorter.
 const DEPTH_MAX: usize = 4096;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::format::TraceEncoder;
 use std::time::SystemTime;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// Opens of files by number, a millisecond apart. Their names sort like the numbers.
 fn opens(order: impl IntoIterator<Item = u64>) -> TracedOpens {

@@ -3,7 +3,7 @@
 use serde::{Serialize, Serializer};
 use std::time::Duration;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// One entry of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]

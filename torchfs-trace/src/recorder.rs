@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Notify;
-use torchfs_core::meta::Name;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::Name;
 
 /// Maximum number of entries that wait for the reader: some ten megabytes.
 const QUEUE_MAX: usize = 65_536;

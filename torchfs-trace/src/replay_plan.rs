@@ -223,7 +223,7 @@ mod tests {
     use super::*;
     use crate::format::TraceEncoder;
     use std::time::SystemTime;
-    use torchfs_core::meta::Name;
+    use torchfs_protocol::meta::Name;
 
     fn plan(items: &[TraceItem]) -> ReplayPlan {
         let mut encoder = TraceEncoder::new(SystemTime::UNIX_EPOCH);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
 use std::time::{Duration, SystemTime};
 use torchfs_core::Result;
-use torchfs_core::latency::{Latency, LatencyStats};
+use torchfs_protocol::latency::{Latency, LatencyStats};
 
 /// Statistics of one kind of operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

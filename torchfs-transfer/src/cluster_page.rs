@@ -5,9 +5,9 @@ use crate::sync::plan::ListedEntry;
 use crate::xattr::{self, Xattrs};
 use std::collections::HashMap;
 use torchfs_core::content::FileContent;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name, NewInode, NewKind};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Listing, Name, NewInode, NewKind};
 
 /// A page of a directory listing with the extended attributes of its entries.
 #[derive(Debug)]

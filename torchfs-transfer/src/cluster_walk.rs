@@ -15,9 +15,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::Sender;
 use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot, warn_of_unfinished};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Listing, Name};
 
 /// Walks a tree depth first. Subdirectories are entered after all entries of their parent.
 #[derive(Debug)]

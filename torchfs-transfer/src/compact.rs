@@ -36,14 +36,15 @@ use std::time::Instant;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::content::ListedStripes;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{
+use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
+use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
+use torchfs_core::{Client, Error, ErrorKind, FileKey, InodeId, RemotePath, Result, StripeId};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{
     Attr, ContentChange, DirEntry, FileKind, Listing, MetaOp, STRIPE_CONDITIONS_MAX, StripeUsage, Timestamp,
 };
-use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
-use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
-use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, RemotePath, Result, StripeId};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Concurrent reads and commits of the files of one stripe.
 const FILES_AT_ONCE: usize = 64;

@@ -8,8 +8,8 @@ use crate::source_walk::{Destination, FOUND_MAX};
 use crate::tree_upload::TreeUpload;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
-use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Client, Context, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Copies a file or directory of the cluster to the path `target` in it. The copies share the stored bytes of their
 /// sources, so no data is moved. Lazily imported files are [filled](torchfs_core::File::fill) first.
@@ -40,7 +40,6 @@ pub async fn copy_tree(
 }
 
 /// [`copy_tree`], which also has counts after a stop.
-#[doc(hidden)]
 pub fn copy_tree_outcome<'a>(
     client: &'a Client,
     source: &'a [u8],

@@ -13,10 +13,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{AttrChange, FileKind, SetTime};
 use torchfs_core::{Client, ErrorKind, RemotePath};
 use torchfs_objects::ObjectSource;
 use torchfs_objects::testing::MockHub;
+use torchfs_protocol::meta::{AttrChange, FileKind, SetTime};
 
 async fn write_all(client: &Client, files: &[(&str, &str)]) {
     for (path, content) in files {

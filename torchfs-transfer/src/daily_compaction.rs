@@ -10,9 +10,9 @@ use crate::compact::{CompactOutcome, check_moves_allowed, compact_directory};
 use crate::{CompactOptions, CompactReport, Progress};
 use std::collections::HashSet;
 use std::time::Duration;
-use torchfs_core::meta::{Attr, Timestamp, XattrMode, XattrName};
-use torchfs_core::waits::ReadPriority;
 use torchfs_core::{Client, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, Timestamp, XattrMode, XattrName};
+use torchfs_protocol::waits::ReadPriority;
 
 /// Seconds since 1970, as text.
 const BEGIN_ATTRIBUTE: &str = "trusted.torchfs.compaction";
@@ -167,8 +167,8 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use std::time::SystemTime;
-    use torchfs_core::shard::memory::MemoryStores;
     use torchfs_meta::state::StandaloneMetaStore;
+    use torchfs_protocol::shard::memory::MemoryStores;
 
     #[test]
     fn a_walk_is_due_after_growth_and_a_month_after_any_change() {

@@ -19,8 +19,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::task::AbortOnDropHandle;
-use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Entries that one task compares.
 const GROUP_ENTRIES_MAX: usize = 256;

@@ -7,9 +7,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use torchfs_core::content::ListedStripes;
-use torchfs_core::meta::{DirEntry, Name};
 use torchfs_core::namespace::{DirectoryPages, Namespace};
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::meta::{DirEntry, Name};
 
 /// An entry with its extended attributes.
 pub type EntryWithXattrs = (DirEntry, Option<Xattrs>);

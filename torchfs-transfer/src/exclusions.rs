@@ -2,9 +2,9 @@
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use std::path::Path;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Patterns like those of a `.gitignore` file. They apply to paths relative to the directory that is synchronized.
 #[derive(Clone, Debug)]

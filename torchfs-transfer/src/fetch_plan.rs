@@ -125,7 +125,7 @@ mod tests {
     use std::path::PathBuf;
     use torchfs_core::content::FileContent;
     use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-    use torchfs_core::meta::{Attr, Content, FileKind};
+    use torchfs_protocol::meta::{Attr, Content, FileKind};
 
     /// A file that consists of these bytes of a stripe.
     fn piece(number: u64, data_bytes: u32, range: Range<u32>) -> FileRange {

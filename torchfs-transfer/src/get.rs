@@ -29,10 +29,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 use torchfs_core::content::{FileContent, FileRange, ListedStripes};
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Name};
 use torchfs_core::namespace::{DirectoryPages, Namespace};
 use torchfs_core::namespace::{TreeRoot, warn_of_unfinished};
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Name};
 
 /// Entries per metadata request.
 const PAGE_ENTRIES: u32 = 2048;
@@ -310,7 +310,7 @@ impl<'a> TreeDownload<'a> {
     pub fn add_listed(&mut self, path: PathBuf, mut page: PageWithXattrs, mut local: Vec<LocalEntry>) -> Result<()> {
         for omitted in self.source.omit(&mut page.listing) {
             if !omitted.attr.is_frozen() {
-                warn_of_unfinished(torchfs_core::text::printable(omitted.name.as_bytes()));
+                warn_of_unfinished(torchfs_protocol::text::printable(omitted.name.as_bytes()));
             }
             // An earlier copy of it stays.
             local.retain(|there| there.listed.name != omitted.name);

@@ -22,9 +22,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{OnceCell, Semaphore};
 use torchfs_core::content::{ORIGIN_PART_BYTES, origin_record};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{DirEntry, OriginId, OriginObject, OriginObjectId, OriginRecord};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::{Delivery, LazySource, ObjectInfo, ObjectSource, ObjectUrl};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{DirEntry, OriginId, OriginObject, OriginObjectId, OriginRecord};
 
 /// Large objects that are copied at a time, because their server has no ranges.
 const COPIES_MAX: usize = 2;

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use torchfs_core::content::ORIGIN_PART_BYTES;
-use torchfs_core::meta::DirEntry;
 use torchfs_core::{Error, ErrorKind, Result};
 use torchfs_objects::{Delivery, LazySource, ObjectInfo};
+use torchfs_protocol::meta::DirEntry;
 
 /// So many objects at the beginning are samples, and also the first of each group.
 const FIRST_OBJECTS: u64 = 100;

@@ -3,8 +3,8 @@
 use crate::Progress;
 use std::sync::Arc;
 use torchfs_core::archive::indexing::IndexReport;
-use torchfs_core::meta::SnapshotInfo;
 use torchfs_core::{Client, Context, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::SnapshotInfo;
 
 /// A snapshot with so many files is large.
 const LARGE_FILES: u64 = 10_000;
@@ -34,7 +34,6 @@ pub async fn index_snapshot(client: &Client, path: impl AsRef<[u8]>, progress: A
 }
 
 /// As [`index_snapshot`], if the snapshot has 10,000 files, or 1 GiB in tar archives and text files. Otherwise `None`.
-#[doc(hidden)]
 pub async fn index_large_snapshot(
     client: &Client,
     snapshot: &SnapshotInfo,

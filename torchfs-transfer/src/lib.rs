@@ -76,20 +76,13 @@ mod xattr;
 
 pub use compact::{CompactOptions, CompactReport, RecodeReport, compact_tree, recode_tree};
 pub use content_reader::ContentReader;
-pub use copy::{copy_tree, copy_tree_outcome};
+pub use copy::copy_tree;
 pub use daily_compaction::compact_if_due;
 pub use diff::{TreeChange, TreeChangeKind, TreeDiff, diff_trees};
 pub use exclusions::Exclusions;
 pub use get::get_tree;
-#[doc(hidden)]
-pub use import::import_listing;
 pub use import::{import_lazy, import_object_lazy};
-#[doc(hidden)]
-pub use index::index_large_snapshot;
 pub use index::{index_snapshot, remove_snapshot_index};
-pub use links::{LinkCount, SourceLinks, links_out_of};
-#[doc(hidden)]
-pub use objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY};
 pub use objects::report::{ObjectReport, SkipReason};
 pub use objects::{get_object, put_object, put_objects, sync_from_objects, sync_to_objects};
 pub use offsite::export::export_snapshot;
@@ -97,16 +90,13 @@ pub use offsite::receive::{ReceiveOptions, receive_snapshot};
 pub use offsite::report::SnapshotSyncReport;
 pub use offsite::source::SnapshotSender;
 pub use options::{Progress, SourceLink, TreeOptions};
-pub use put::{put_tree, put_tree_outcome};
-pub use report::{CopyOutcome, TreeReport};
-pub use restore::{RestoreOptions, restore_snapshot, restore_snapshot_outcome};
-pub use restore_target::{RestoreTarget, choose_restore_target};
+pub use put::put_tree;
+pub use report::TreeReport;
+pub use restore::{RestoreOptions, restore_snapshot};
 pub use stream::{get_stream, put_stream};
 pub use sync::options::SyncOptions;
 pub use sync::report::{PlannedAction, SyncReport};
-pub use sync::{
-    sync_from_cluster, sync_to_cluster, sync_to_cluster_outcome, sync_within_cluster, sync_within_cluster_outcome,
-};
+pub use sync::{sync_from_cluster, sync_to_cluster, sync_within_cluster};
 #[doc(inline)]
 pub use torchfs_core::archive::indexing::IndexReport;
 pub use unpack::decompress::decompress_tree;
@@ -115,3 +105,18 @@ pub use unpack::options::{ArchiveSource, UnpackOptions};
 pub use unpack::report::{NameCollision, UnpackProblem, UnpackReport};
 pub use unpack::unpack;
 pub use unpack::zip_encoding::ZipEncoding;
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use {
+    copy::copy_tree_outcome,
+    import::import_listing,
+    index::index_large_snapshot,
+    links::{LinkCount, SourceLinks, links_out_of},
+    objects::report::{EXPORT_MARKER_KEY, MANIFEST_KEY},
+    put::put_tree_outcome,
+    report::CopyOutcome,
+    restore::restore_snapshot_outcome,
+    restore_target::{RestoreTarget, choose_restore_target},
+    sync::{sync_to_cluster_outcome, sync_within_cluster_outcome},
+};

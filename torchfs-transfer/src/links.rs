@@ -16,9 +16,9 @@ const SUSPECTS_MAX: usize = 10_000;
 const LOOKUPS_AT_ONCE: usize = 32;
 
 /// Some symbolic links.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct LinkCount {
+    /// How many there are.
     pub count: u64,
     /// Whether further links were not examined.
     pub is_lower_bound: bool,
@@ -34,7 +34,6 @@ impl LinkCount {
 }
 
 /// How a copy treats the symbolic links of a local source, and what it has seen of them.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct SourceLinks {
     is_followed: bool,
@@ -97,7 +96,6 @@ pub(crate) fn leads_nowhere(kind: ErrorKind) -> bool {
 }
 
 /// The symbolic links that lead out of a directory. It is listed only if its totals have links or special files.
-#[doc(hidden)]
 pub fn links_out_of<'a>(client: &'a Client, directory: &'a [u8]) -> BoxFuture<'a, Result<LinkCount>> {
     Box::pin(async move {
         let mut links = LinkCount::default();

@@ -21,8 +21,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use torchfs_core::meta::{Attr, FileKind, Timestamp};
 use torchfs_core::{Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::meta::{Attr, FileKind, Timestamp};
 
 /// Returns a random temporary name.
 fn temporary() -> OsString {

@@ -12,8 +12,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::settings::CLUSTER_ATTRIBUTE;
 use torchfs_core::{ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::settings::CLUSTER_ATTRIBUTE;
 
 /// Flags that open a directory as the base of other calls. Read permission is not required.
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);

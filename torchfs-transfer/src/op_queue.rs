@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use torchfs_core::client::SharedCopy;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::publish::{PublishOp, is_content_attribute};
-use torchfs_core::meta::{
+use torchfs_core::namespace::as_publication;
+use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::publish::{PublishOp, is_content_attribute};
+use torchfs_protocol::meta::{
     AttrChange, ContentChange, DeferredOp, IfExists, MetaOp, Name, NewInode, NewKind, OpReply, OriginObject, SetTime,
     XattrMode, XattrName,
 };
-use torchfs_core::namespace::as_publication;
-use torchfs_core::settings::BATCH_OPS_MAX;
-use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Target size of a batch: large enough to share one disk sync, small enough not to delay other clients.
 const BATCH_BYTES: usize = 1 << 20;
@@ -436,7 +436,7 @@ pub fn only_mtime(inode: &NewInode) -> AttrChange {
 mod tests {
     use super::*;
     use crate::rig_test;
-    use torchfs_core::meta::FileKind;
+    use torchfs_protocol::meta::FileKind;
 
     fn directory(parent: InodeSlot, slot: InodeSlot) -> PendingOp {
         make(parent, Some(slot), NewKind::Directory)

@@ -31,7 +31,6 @@ pub async fn put_tree(
 }
 
 /// [`put_tree`], which may follow links, and also has counts after a stop.
-#[doc(hidden)]
 pub fn put_tree_outcome<'a>(
     client: &'a Client,
     source: &'a Path,

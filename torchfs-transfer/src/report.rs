@@ -27,9 +27,9 @@ pub struct TreeReport {
 }
 
 /// What a copy has done, also if it has stopped in mid-way.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct CopyOutcome<R> {
+    /// What it has done until then.
     pub report: R,
     /// The error of the cluster that has stopped it. After `NoSpace`, the counts of the report are exact.
     pub stop: Option<Error>,

@@ -12,8 +12,9 @@ use crate::sync::report::SyncReport;
 use crate::sync::{sync_pass_within, with_room};
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use torchfs_core::meta::FileKind;
-use torchfs_core::{Client, Context, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Context, ErrorKind, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::FileKind;
 
 /// Options of [`restore_snapshot`].
 #[derive(Clone, Debug, Default)]
@@ -56,7 +57,6 @@ pub async fn restore_snapshot(
 }
 
 /// [`restore_snapshot`], which also has counts after a stop.
-#[doc(hidden)]
 pub fn restore_snapshot_outcome<'a>(
     client: &'a Client,
     snapshot: &'a [u8],

@@ -5,11 +5,11 @@
 
 use crate::snapshot_paths::{live_path, part_below};
 use futures::future::BoxFuture;
-use torchfs_core::meta::FileKind;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::FileKind;
 
 /// The target of a restoration.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct RestoreTarget {
     /// Its path, without links.
@@ -22,7 +22,6 @@ pub struct RestoreTarget {
 
 /// Finds and checks the target for a snapshot, or a directory in one. By default, it has the path of the source.
 /// Fails with `InvalidInput` if `snapshot` is in no snapshot.
-#[doc(hidden)]
 pub fn choose_restore_target<'a>(
     client: &'a Client,
     snapshot: &'a RemotePath,

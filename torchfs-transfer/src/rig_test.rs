@@ -7,12 +7,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::meta::{Attr, FeatureOp, FileKind, Timestamp};
-use torchfs_core::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
-use torchfs_core::shard::fault::{Fault, FaultyStore};
-use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
 use torchfs_core::{Client, ClientBuilder, InodeId, NodeId, Version};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::{Attr, FeatureOp, FileKind, Timestamp};
+use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
+use torchfs_protocol::shard::fault::{Fault, FaultyStore};
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
 
 /// Attributes of an inode for tests that only use its number and kind.
 pub fn attr(ino: u64, kind: FileKind) -> Attr {

@@ -6,9 +6,9 @@ use crate::{
     sync_to_cluster, unpack,
 };
 use std::fs;
-use torchfs_core::meta::Quota;
 use torchfs_objects::ObjectSource;
 use torchfs_objects::testing::MockHub;
+use torchfs_protocol::meta::Quota;
 
 const MIB: usize = 1 << 20;
 

@@ -8,13 +8,13 @@ use crate::{sync_from_cluster, sync_from_objects, sync_to_cluster, sync_within_c
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::client::UploadOptions;
-use torchfs_core::meta::{AttrChange, Quota, SetTime, Timestamp, XattrMode, XattrName};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ErrorKind, RemotePath};
 use torchfs_meta::kv::{Durability, WriteBatch};
 use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_objects::ObjectSource;
 use torchfs_objects::testing::MockHub;
+use torchfs_protocol::meta::{AttrChange, Quota, SetTime, Timestamp, XattrMode, XattrName};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 const TIME: Timestamp = Timestamp { seconds: 1_000_000, nanos: 0 };
 

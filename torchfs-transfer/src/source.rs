@@ -172,8 +172,8 @@ mod tests {
     use std::path::Path;
     use std::sync::Arc;
     use torchfs_core::layout::Profile;
-    use torchfs_core::meta::Name;
     use torchfs_core::stripe::StripePacker;
+    use torchfs_protocol::meta::Name;
 
     fn source(path: &Path) -> Arc<SourceTree> {
         Arc::new(SourceTree::new(path, OwnerPolicy::Fixed(1, 1)).unwrap())

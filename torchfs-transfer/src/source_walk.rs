@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use torchfs_core::meta::{FileKind, Name, Resolved};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{FileKind, Name, Resolved};
 
 /// Entries that the walker may find ahead of the driver.
 pub const FOUND_MAX: usize = 1024;

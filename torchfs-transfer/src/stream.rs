@@ -7,9 +7,10 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use torchfs_core::client::bulk::{StreamRoom, StripeSender, WrittenContent};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, IoContext, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 
 /// Creates or replaces a file with the content of a stream of any length. The file becomes visible only when the stream
 /// has ended and all data is stored. A new file gets the permissions in `mode` that the client's umask leaves.

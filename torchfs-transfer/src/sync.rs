@@ -33,9 +33,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, IoContext, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Listing, Name};
 
 const NESTED: &str = "source and target are the same directory, or one contains the other";
 
@@ -61,7 +61,6 @@ pub async fn sync_to_cluster(
 }
 
 /// [`sync_to_cluster`], which may follow links, and also has counts after a stop.
-#[doc(hidden)]
 pub fn sync_to_cluster_outcome<'a>(
     client: &'a Client,
     source: &'a Path,
@@ -118,7 +117,6 @@ pub async fn sync_within_cluster(
 }
 
 /// [`sync_within_cluster`], which also has counts after a stop.
-#[doc(hidden)]
 pub fn sync_within_cluster_outcome<'a>(
     client: &'a Client,
     source: &'a [u8],

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use torchfs_core::ErrorKind;
-use torchfs_core::shard::fault::Fault;
+use torchfs_protocol::shard::fault::Fault;
 
 pub fn set_mode(path: &Path, mode: u32) {
     std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
@@ -151,7 +151,7 @@ async fn user_attributes_are_copied() {
     let rig = TransferRig::new().await;
     rig.put(&source, "/t").await;
     let ino = rig.client.stat("/t/labelled").await.unwrap().ino;
-    let name = torchfs_core::meta::XattrName::new("user.label").unwrap();
+    let name = torchfs_protocol::meta::XattrName::new("user.label").unwrap();
     assert_eq!(rig.client.meta().xattr(ino, name).await.unwrap(), b"cat\0dog");
 
     rig.get("/t", &back).await;
@@ -439,7 +439,7 @@ async fn a_stream_keeps_permissions_that_are_set_while_it_runs() {
     let (mut writer, reader) = tokio::io::duplex(1);
     let write = async {
         writer.write_all(b"new").await.unwrap();
-        let private = torchfs_core::meta::AttrChange { mode: Some(0o600), ..Default::default() };
+        let private = torchfs_protocol::meta::AttrChange { mode: Some(0o600), ..Default::default() };
         client.set_attr("/f", private).await.unwrap();
         writer.shutdown().await.unwrap();
     };
@@ -471,12 +471,12 @@ async fn hundreds_of_links_are_replaced_in_a_deep_directory() {
     rig.client.mkdir_all(&deep).await.unwrap();
     let parent = rig.client.stat(&deep).await.unwrap().ino;
     let links = |target: &str| {
-        let kind = torchfs_core::meta::NewKind::Symlink(target.into());
-        let link = |number: u32| torchfs_core::meta::MetaOp::Create {
+        let kind = torchfs_protocol::meta::NewKind::Symlink(target.into());
+        let link = |number: u32| torchfs_protocol::meta::MetaOp::Create {
             parent,
-            name: torchfs_core::meta::Name::new(number.to_string()).unwrap(),
-            inode: torchfs_core::meta::NewInode { kind: kind.clone(), mode: 0o777, uid: 0, gid: 0, mtime: None },
-            if_exists: torchfs_core::meta::IfExists::Fail,
+            name: torchfs_protocol::meta::Name::new(number.to_string()).unwrap(),
+            inode: torchfs_protocol::meta::NewInode { kind: kind.clone(), mode: 0o777, uid: 0, gid: 0, mtime: None },
+            if_exists: torchfs_protocol::meta::IfExists::Fail,
             content: None,
         };
         (0..400).map(link).collect()

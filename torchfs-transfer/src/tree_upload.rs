@@ -33,9 +33,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::AttrChange;
 use torchfs_core::stripe::StripePacker;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::AttrChange;
 
 /// Queued metadata operations; a few megabytes.
 const OPS_MAX: usize = 16 * 1024;

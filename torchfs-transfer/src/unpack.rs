@@ -35,9 +35,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use torchfs_core::archive::{archive_file, format};
-use torchfs_core::meta::{FileKind, Name};
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::meta::{FileKind, Name};
+use torchfs_protocol::text::printable;
 use windows::WindowBudget;
 
 /// Archives that are read at a time. The headers of one archive can only be found one after the other.

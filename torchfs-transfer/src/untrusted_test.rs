@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use torchfs_core::ErrorKind;
-use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind};
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind};
 
 /// A destination, and a directory that only its owner should access.
 struct AttackFixture {

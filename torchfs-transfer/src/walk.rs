@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
 use torchfs_core::client::bulk::WrittenContent;
-use torchfs_core::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
 use torchfs_core::namespace::warn_of_unfinished;
 use torchfs_core::{Client, ClusterId, Error, ErrorKind, InodeId, IoContext, Result};
 use torchfs_protocol::external_sort::{ExternalSort, RunMerge, SpillSettings};
+use torchfs_protocol::meta::{AttrChange, Name, NewInode, NewKind, OriginObject, Timestamp};
 
 /// Names that are sorted in memory. Tests have less, so that their small directories need several runs.
 const RUN_NAMES: usize = if cfg!(test) { 100 } else { 100_000 };
@@ -393,7 +393,7 @@ impl Walker {
         let kind = if is_followed && entry_ref.path.is_dir() { FileType::Directory } else { kind };
         if self.is_excluded(&at.below, kind) {
             if is_unfinished(&at.below) {
-                warn_of_unfinished(torchfs_core::text::printable(at.below.as_os_str().as_bytes()));
+                warn_of_unfinished(torchfs_protocol::text::printable(at.below.as_os_str().as_bytes()));
             }
             return Ok(None);
         }

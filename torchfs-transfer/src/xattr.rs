@@ -5,10 +5,10 @@ use rustix::io::Errno;
 use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::path::Path;
-use torchfs_core::meta::publish::is_digest_attribute;
-use torchfs_core::meta::{Attr, FileKind, XattrName};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Error, ErrorKind, InodeId, IoContext, Result};
+use torchfs_protocol::meta::publish::is_digest_attribute;
+use torchfs_protocol::meta::{Attr, FileKind, XattrName};
 
 const USER_PREFIX: &str = "user.";
 
@@ -54,7 +54,7 @@ pub fn set(file: impl AsFd, path: &Path, xattrs: &Xattrs) -> Result<()> {
 
 /// Removes attributes of an open local file or directory that its source does not have.
 pub fn remove_others(file: impl AsFd, path: &Path, xattrs: &Xattrs) -> Result<()> {
-    let mut list = vec![0; torchfs_core::settings::XATTR_BYTES_MAX];
+    let mut list = vec![0; torchfs_protocol::settings::XATTR_BYTES_MAX];
     let size = match rustix::fs::flistxattr(&file, &mut list[..]) {
         Err(Errno::NOTSUP | Errno::NOSYS) => return Ok(()),
         size => size.io(|| format!("list extended attributes of {}", path.display()))?,
@@ -80,7 +80,7 @@ pub fn read(path: &Path, shown: &Path) -> Result<Xattrs> {
     let names = list[..size].split(|&byte| byte == 0).filter(|name| is_users(name));
     let mut xattrs = Vec::new();
     for name in names {
-        let mut value = vec![0; torchfs_core::settings::XATTR_BYTES_MAX];
+        let mut value = vec![0; torchfs_protocol::settings::XATTR_BYTES_MAX];
         let size = match rustix::fs::lgetxattr(path, name, &mut value[..]) {
             Ok(size) => size,
             Err(Errno::NODATA) => continue,

@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::NodeState;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::NodeState;
 use torchfs_transfer::{get_stream, put_stream};
 use turmoil::Sim;
 

@@ -4,15 +4,15 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{
-    DirEntry, FeatureAnswer, FeatureQuery, MetaQuery, QueryReply, SnapshotAnswer, SnapshotInfo, SnapshotQuery,
-    Timestamp,
-};
-use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX};
 use torchfs_core::{InodeId, StripeId};
 use torchfs_meta::kv::{END, KeyValue, KvRead};
 use torchfs_meta::raft::StateStore;
 use torchfs_meta::state;
+use torchfs_protocol::meta::{
+    DirEntry, FeatureAnswer, FeatureQuery, MetaQuery, QueryReply, SnapshotAnswer, SnapshotInfo, SnapshotQuery,
+    Timestamp,
+};
+use torchfs_protocol::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX};
 
 /// The states of the metadata nodes. An entry that one of them has applied is committed.
 #[derive(Debug, Default)]

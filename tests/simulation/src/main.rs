@@ -85,8 +85,8 @@ fn main() -> ExitCode {
     let stores = option("--stores").filter(|_| flag("--bandwidth")).map_or(STORES, |stores| stores as usize);
     let has_stale_views = flag("--bug") && !flag("--teams");
     let machines = Machines::new(directory.clone(), stores, operations, has_stale_views, flag("--teams"));
-    torchfs_core::blocking::use_tasks();
-    torchfs_core::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
+    torchfs_protocol::blocking::use_tasks();
+    torchfs_protocol::rpc::set_dialer(SimulatedDialer(machines.connections.clone()));
     let clocks = mad_turmoil::time::SimClocksGuard::init();
     let time = simulate(&machines, seed, stores, operations);
     drop(clocks);

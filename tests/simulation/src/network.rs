@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
-use torchfs_core::rpc::{Dialer, Listener, Socket};
+use torchfs_protocol::rpc::{Dialer, Listener, Socket};
 use torchfs_simulation::trace::Trace;
 use turmoil::net::{TcpListener, TcpStream};
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::MetaOp;
 use torchfs_core::{Client, ErrorKind, FileKey, InodeId, OpenOptions, Result};
+use torchfs_protocol::meta::MetaOp;
 use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 /// Number of files of each client, and of those that all clients write.

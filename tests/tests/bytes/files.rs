@@ -7,8 +7,8 @@ use rand::rngs::StdRng;
 use std::io::{Seek, SeekFrom, Write};
 use std::ops::RangeInclusive;
 use std::process::Command;
-use torchfs_core::settings::{PACK_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_core::{OpenOptions, sync};
+use torchfs_protocol::settings::{PACK_BYTES_MAX, SHARD_BYTES_MAX};
 use torchfs_tests::{GatewayProcess, Noise, run, run_with_input, write_file};
 
 /// The directory of all stored files, and its indexed snapshot. For a gateway on `/`, they are in the bucket `bucket`.

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use torchfs_core::meta::Quota;
-use torchfs_core::security::{ClientAccess, Encryption, JoinToken, Role, TlsConfig};
 use torchfs_protocol::group::{CacheNode, GroupLink, GroupRequest, ReadPurpose};
+use torchfs_protocol::meta::Quota;
 use torchfs_protocol::rpc::{Endpoint, MetaClient, connect_group, join};
+use torchfs_protocol::security::{ClientAccess, Encryption, JoinToken, Role, TlsConfig};
 use torchfs_tests::{
     CREDENTIALS, Cluster, ClusterOptions, MetricsPage, Mount, Noise, SmallDisk, exit, fuse_or_skip, run, wait_until,
     wait_until_ok, write_file,

@@ -4,11 +4,11 @@
 
 use serde::de::DeserializeOwned;
 use std::path::Path;
-use torchfs_core::rpc::{
-    MetaRpcRequest, MetaRpcResponse, RaftRpcRequest, RaftRpcResponse, StoreRpcRequest, StoreRpcResponse,
-};
 use torchfs_corpus::Corpus;
 use torchfs_fuse::control::parse_order;
+use torchfs_protocol::rpc::{
+    MetaRpcRequest, MetaRpcResponse, RaftRpcRequest, RaftRpcResponse, StoreRpcRequest, StoreRpcResponse,
+};
 use torchfs_trace::simulation::{SimulationSettings, simulate};
 use torchfs_trace::{MAGIC, ReplayPlan, TraceSummary, TracedOpens};
 

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use torchfs_core::meta::LockMode;
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::LockMode;
 use torchfs_tests::{profile_directory, run, wait_until_ok};
 
 /// The binary of an example, from the same build as the tests.

@@ -1,12 +1,12 @@
 //! A node stores the page hashes that a writer sends. The scrub finds wrong ones, and has their shard restored.
 
 use torchfs_core::ShardId;
-use torchfs_core::integrity::ShardHash;
-use torchfs_core::integrity::pages::PageDigests;
-use torchfs_core::rpc::{Endpoint, StoreClient};
-use torchfs_core::security::{Encryption, Keyring, TlsConfig};
-use torchfs_core::settings::HASH_CHUNK_BYTES;
-use torchfs_core::shard::{ShardRead, ShardStore};
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::integrity::pages::PageDigests;
+use torchfs_protocol::rpc::{Endpoint, StoreClient};
+use torchfs_protocol::security::{Encryption, Keyring, TlsConfig};
+use torchfs_protocol::settings::HASH_CHUNK_BYTES;
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 use torchfs_tests::{Cluster, Noise, wait_until};
 
 #[test]

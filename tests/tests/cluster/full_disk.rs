@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
-use torchfs_core::meta::{IfExists, MetaOp, MetaSession, Name, NewInode, NewKind, XattrMode, XattrName};
 use torchfs_core::{ErrorKind, InodeId};
+use torchfs_protocol::meta::{IfExists, MetaOp, MetaSession, Name, NewInode, NewKind, XattrMode, XattrName};
 use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, SmallDisk, exit, fuse_or_skip, wait_until, write_file};
 
 /// How long a busy machine may take to compact a small disk.

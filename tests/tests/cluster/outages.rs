@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use torchfs_core::settings::LEASE;
+use torchfs_protocol::settings::LEASE;
 use torchfs_tests::{
     Cluster, Mount, Noise, exit, fuse_or_skip, mounts_below, run, small_mounted_or_skip, wait_until, write_file,
     write_small_files,

@@ -9,8 +9,8 @@ use std::collections::HashSet;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use torchfs_core::meta::{FileKind, Quota};
 use torchfs_core::{Client, UploadOptions};
+use torchfs_protocol::meta::{FileKind, Quota};
 use torchfs_tests::{Cluster, Mount, Noise, exit, fuse_or_skip, write_file, write_small_files};
 
 const MIB: usize = 1 << 20;

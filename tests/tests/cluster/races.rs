@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
-use torchfs_core::meta::memory::MemoryMeta;
-use torchfs_core::meta::{
-    Command as MetaCommand, IfExists, MetaOp, MetaRequest, MetaResponse, MetaSession, MetaStore, NewInode, NewKind,
-};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, InodeId, Result};
 use torchfs_fuse::{MountOptions, MountSession};
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::memory::MemoryMeta;
+use torchfs_protocol::meta::{
+    Command as MetaCommand, IfExists, MetaOp, MetaRequest, MetaResponse, MetaSession, MetaStore, NewInode, NewKind,
+};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 const ROOT_SECRET: &str = "secret";
 

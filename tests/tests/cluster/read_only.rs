@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
-use torchfs_core::settings::LEASE;
+use torchfs_protocol::settings::LEASE;
 use torchfs_tests::{Cluster, Mount, Noise, fuse_or_skip, run, wait_until, write_file};
 
 /// A cluster with a writable mount and a read-only one.

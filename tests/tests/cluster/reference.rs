@@ -10,10 +10,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use torchfs_core::meta::{Attr, AttrChange, FileKind, SetTime};
 use torchfs_core::{Client, Error, InodeId};
 use torchfs_fuse::{MountOptions, MountSession};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, SetTime};
 
 /// One operation. Paths are relative to the test directory.
 #[derive(Clone, Debug)]
@@ -309,13 +309,13 @@ impl ClusterDirectory<'_> {
             }
             Operation::SetXattr(path, value) => {
                 let ino = self.client.stat(at(path)).await?.ino;
-                let name = torchfs_core::meta::XattrName::new(XATTR).expect("a name");
-                let mode = torchfs_core::meta::XattrMode::Either;
+                let name = torchfs_protocol::meta::XattrName::new(XATTR).expect("a name");
+                let mode = torchfs_protocol::meta::XattrMode::Either;
                 client.meta().set_xattr(ino, name, value.clone(), mode).await?;
             }
             Operation::Xattr(path) => {
                 let ino = self.client.stat(at(path)).await?.ino;
-                let name = torchfs_core::meta::XattrName::new(XATTR).expect("a name");
+                let name = torchfs_protocol::meta::XattrName::new(XATTR).expect("a name");
                 return Ok(Output::Bytes(client.meta().xattr(ino, name).await?));
             }
             Operation::Stat(path) => return Ok(stat(&client.lstat(at(path)).await?)),

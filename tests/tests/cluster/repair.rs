@@ -7,10 +7,10 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use torchfs_core::layout::{Profile, Stripe};
-use torchfs_core::meta::{MetaOp, RepairStatus, StripeCondition};
 use torchfs_core::{Client, ErrorKind, NodeId, StripeId};
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{MetaOp, RepairStatus, StripeCondition};
 use torchfs_tests::wait_until_ok;
 
 /// Generous, because a busy machine is slow.

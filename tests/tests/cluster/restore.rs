@@ -2,9 +2,9 @@
 
 use crate::metadata_nodes::as_user;
 use std::path::{Path, PathBuf};
-use torchfs_core::rpc::{Endpoint, StoreClient};
-use torchfs_core::security::{Encryption, JoinToken, Keyring, TlsConfig};
-use torchfs_core::shard::ShardStore;
+use torchfs_protocol::rpc::{Endpoint, StoreClient};
+use torchfs_protocol::security::{Encryption, JoinToken, Keyring, TlsConfig};
+use torchfs_protocol::shard::ShardStore;
 use torchfs_tests::{Cluster, ClusterOptions, wait_until};
 
 /// Admits a user. Returns the keyring and the id of the token.

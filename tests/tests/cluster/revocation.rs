@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::rpc::{Endpoint, MetaClient, StorePool, authority_at, join};
-use torchfs_core::security::{
-    AuthorityFingerprint, ClientAccess, Encryption, JoinToken, NewToken, Role, SecurityOp, TlsConfig, TokenGrant,
-};
-use torchfs_core::shard::{ShardRead, ShardStores};
 use torchfs_core::{Client, ErrorKind, NodeId, ShardId, StripeId};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::rpc::{Endpoint, MetaClient, StorePool, authority_at, join};
+use torchfs_protocol::security::{
+    AuthorityFingerprint, ClientAccess, Encryption, JoinToken, NewToken, Role, SecurityOp, TlsConfig, TokenGrant,
+};
+use torchfs_protocol::shard::{ShardRead, ShardStores};
 use torchfs_tests::wait_until_ok;
 
 /// Reads a shard that does not exist from a storage node, and returns the kind of the error.

@@ -94,7 +94,7 @@ fn a_gateway_has_the_scope_of_its_token_until_that_is_revoked() {
     assert!(team.put("/b/d/k", "revoked").ends_with("403"));
     wait_until("the gateway says why it is not ready", || probe(&metrics).contains("revoked"));
     // By now, a client that gets no answer from metadata would see an outage.
-    std::thread::sleep(torchfs_core::settings::LEADER_SILENCE_MAX * 3 / 2);
+    std::thread::sleep(torchfs_protocol::settings::LEADER_SILENCE_MAX * 3 / 2);
     assert!(team.get("/shared/k").ends_with("403"));
     assert_eq!(all.get("/b/d/k"), "own200");
 }

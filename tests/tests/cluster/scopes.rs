@@ -9,15 +9,15 @@ mod stripes;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_core::admin::{self, TokenOptions};
-use torchfs_core::meta::{
+use torchfs_core::{Client, ClientId, InodeId, Result};
+use torchfs_protocol::meta::{
     ContentChange, DeferredOp, DelegationId, FileLock, IfExists, LockMode, LockOwner, MetaOp, MetaSession, Name,
     NewInode, NewKind, Quota, SnapshotQuery, SnapshotState,
 };
-use torchfs_core::rpc::{Endpoint, MetaClient, PeerKind, join};
-use torchfs_core::security::{
+use torchfs_protocol::rpc::{Endpoint, MetaClient, PeerKind, join};
+use torchfs_protocol::security::{
     ClientAccess, Encryption, Keyring, KnownCluster, Role, TlsConfig, TlsCredentials, TokenGrant, TokenId,
 };
-use torchfs_core::{Client, ClientId, InodeId, Result};
 use torchfs_tests::{Cluster, wait_until_ok};
 
 /// Everything that a client with a scope must not learn has this text in it.

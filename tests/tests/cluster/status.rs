@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use torchfs_core::layout::{Extent, Profile, Stripe, StripeShape};
-use torchfs_core::meta::ContentChange;
+use torchfs_protocol::meta::ContentChange;
 use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, exit, fuse_or_skip, run, wait_until, write_file};
 
 fn put(cluster: &Cluster, path: &str) -> Vec<u8> {

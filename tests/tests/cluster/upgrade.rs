@@ -17,10 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use torchfs_core::cache::Cache;
 use torchfs_core::data::{Sampler, Source};
-use torchfs_core::meta::{Attr, FORMAT_LEVEL, FileKind, XattrName};
 use torchfs_core::{Client, EpochOrder, InodeId};
 use torchfs_meta::kv::{DamagePolicy, Durability, END, FjallEngine, KvEngine, StoreOptions};
 use torchfs_meta::raft::StateStore;
+use torchfs_protocol::meta::{Attr, FORMAT_LEVEL, FileKind, XattrName};
 use torchfs_tests::{Cluster, ClusterOptions, GatewayProcess, Mount, binary, exit, fuse_or_skip, run, wait_until};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");

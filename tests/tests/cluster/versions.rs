@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Allocate, MetaOp};
 use torchfs_core::{Client, ErrorKind, InodeId};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::meta::{Allocate, MetaOp};
 use torchfs_tests::{
     Cluster, ClusterOptions, Mount, Noise, exit, run, small_mounted_or_skip, wait_until, wait_until_ok,
 };

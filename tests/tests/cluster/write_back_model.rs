@@ -8,11 +8,11 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{
-    Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind, RenameMode, SetTime, Timestamp,
-};
 use torchfs_core::{Client, ErrorKind, InodeId, Result};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::meta::{
+    Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind, RenameMode, SetTime, Timestamp,
+};
 
 /// Operations for each seed.
 const STEPS: usize = 50;

@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
-use torchfs_core::meta::{
-    Attr, AttrChange, Command, DeferredOp, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode, NewKind,
-};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{
+    Attr, AttrChange, Command, DeferredOp, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode, NewKind,
+};
+use torchfs_protocol::shard::memory::MemoryStores;
 use torchfs_tests::wait_until_ok;
 
 /// Ends a test that hangs.

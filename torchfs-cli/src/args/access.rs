@@ -7,7 +7,7 @@ use std::io::{BufRead, Read};
 use std::path::PathBuf;
 use std::str::FromStr;
 use torchfs_core::admin::{TOKEN_NAME_CHARS_MAX, token_id_in};
-use torchfs_core::security::JoinToken;
+use torchfs_protocol::security::JoinToken;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -8,9 +8,9 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use torchfs_core::MetaId;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::FORMAT_LEVEL;
-use torchfs_core::security::JoinToken;
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::FORMAT_LEVEL;
+use torchfs_protocol::security::JoinToken;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]

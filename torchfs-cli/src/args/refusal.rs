@@ -25,7 +25,7 @@ pub fn report_refusal(mut error: clap::Error) -> ExitCode {
     }
     let text = error.render().to_string();
     let hidden = without_tokens(&text);
-    if hidden == text && !text.contains(|c| c != '\n' && torchfs_core::text::controls_terminal(c)) {
+    if hidden == text && !text.contains(|c| c != '\n' && torchfs_protocol::text::controls_terminal(c)) {
         // With colours.
         error.exit();
     }

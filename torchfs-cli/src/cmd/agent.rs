@@ -27,11 +27,11 @@ use std::time::Duration;
 use torchfs_agent::{AgentConnection, AgentDirectory, AgentFiles, AgentInfo, AgentSettings};
 use torchfs_core::config::job::{CACHE_DIR_VARIABLE, CACHE_SIZE_VARIABLE, MEMORY_VARIABLE, TIMEOUT_VARIABLE};
 use torchfs_core::control::MountReport;
-use torchfs_core::private_dir;
-use torchfs_core::rpc::{ClientCredentials, PeerKind};
-use torchfs_core::security::{ClusterContext, Keyring, Role};
-use torchfs_core::settings::META_DEADLINE;
 use torchfs_core::{Client, ClusterId, Context, IoContext};
+use torchfs_protocol::private_dir;
+use torchfs_protocol::rpc::{ClientCredentials, PeerKind};
+use torchfs_protocol::security::{ClusterContext, Keyring, Role};
+use torchfs_protocol::settings::META_DEADLINE;
 
 /// How long `torchfs connect` waits for agents.
 const GREETING_DEADLINE: Duration = Duration::from_secs(5);

@@ -7,7 +7,7 @@ use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output;
 use std::io::{self, Write};
 use torchfs_core::Client;
-use torchfs_core::meta::FileKind;
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::ContentReader;
 
 pub async fn run(global: &GlobalArgs, args: CatArgs) -> CommandResult {

@@ -6,7 +6,7 @@ use crate::output::shell_quoted;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::OnceLock;
 use torchfs_core::config;
-use torchfs_core::security::{ClusterContext, Keyring};
+use torchfs_protocol::security::{ClusterContext, Keyring};
 
 /// How hints begin a command, if the cluster of this command is not the one that `torchfs` alone uses.
 static PROGRAM: OnceLock<String> = OnceLock::new();

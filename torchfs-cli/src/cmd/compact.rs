@@ -7,8 +7,8 @@ use crate::output::{counted, size_text};
 use crate::progress::ProgressDisplay;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use torchfs_core::text::shell_quoted_bytes;
 use torchfs_core::{Client, RemotePath};
+use torchfs_protocol::text::shell_quoted_bytes;
 use torchfs_transfer::{
     CompactOptions, CompactReport, Progress, RecodeReport, compact_if_due, compact_tree, recode_tree,
 };

@@ -10,8 +10,9 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_core::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
-use torchfs_core::{Client, admin, config, rpc};
+use torchfs_core::{Client, admin, config};
+use torchfs_protocol::rpc;
+use torchfs_protocol::security::{ClientAccess, ClusterContext, JoinToken, Keyring, KnownCluster, Role};
 
 /// A secret is first used right after the nodes of a new cluster were started, which still have to elect a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(15);

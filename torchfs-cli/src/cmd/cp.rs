@@ -16,10 +16,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use torchfs_core::Client;
 use torchfs_core::config::url_path;
-use torchfs_core::meta::FileKind;
-use torchfs_core::{Client, IfFound};
 use torchfs_objects::ObjectUrl;
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::{CopyOutcome, Progress, SourceLink, TreeOptions, TreeReport, copy_tree_outcome};
 
 /// A running `cp`, for the message after an interruption.

@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 use std::io::Write;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::{FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotUsage};
 use torchfs_core::{Client, InodeId, admin};
+use torchfs_protocol::meta::{FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotUsage};
 
 /// How long the size of deleted data is awaited.
 const DELETED_PATIENCE: Duration = Duration::from_secs(3);

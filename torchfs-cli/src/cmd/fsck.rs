@@ -12,8 +12,8 @@ use std::path::Path;
 use std::sync::Arc;
 use torchfs_core::Progress;
 use torchfs_core::admin::{self, CheckDepth, FileFinding, FsckReport};
-use torchfs_core::meta::{NodeRecord, StripeCondition};
 use torchfs_meta::check_records;
+use torchfs_protocol::meta::{NodeRecord, StripeCondition};
 
 pub async fn run(global: &GlobalArgs, args: FsckArgs) -> CommandResult {
     if let Some(directory) = args.metadata_dir {

@@ -21,10 +21,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::meta::FileKind;
-use torchfs_core::settings::LINKS_FOLLOWED_MAX;
 use torchfs_core::{Client, IoContext};
 use torchfs_objects::ObjectUrl;
+use torchfs_protocol::meta::FileKind;
+use torchfs_protocol::settings::LINKS_FOLLOWED_MAX;
 use torchfs_transfer::{Progress, TreeOptions, TreeReport, get_stream, get_tree};
 
 /// A running `get`, for the message after an interruption.

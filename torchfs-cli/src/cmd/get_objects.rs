@@ -12,8 +12,8 @@ use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use parking_lot::Mutex;
 use torchfs_core::Client;
-use torchfs_core::meta::FileKind;
 use torchfs_objects::{ObjectTarget, ObjectUrl};
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::{SyncOptions, TreeOptions, get_object, sync_to_objects};
 
 /// Copies until done or interrupted, then aborts incomplete uploads.

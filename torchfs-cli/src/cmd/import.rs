@@ -13,9 +13,9 @@ use serde::Serialize;
 use std::io::Write;
 use std::sync::Arc;
 use torchfs_core::messages::split_hint;
-use torchfs_core::meta::Name;
 use torchfs_core::{Client, ErrorKind, Progress};
 use torchfs_objects::{ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::Name;
 use torchfs_transfer::{Exclusions, ObjectReport, SyncOptions, TreeOptions};
 use torchfs_transfer::{import_lazy, import_object_lazy, put_object, sync_from_objects};
 

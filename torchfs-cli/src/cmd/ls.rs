@@ -11,7 +11,7 @@ use owners::Owners;
 use std::cmp::Reverse;
 use std::io::{self, Write};
 use torchfs_core::Client;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Concurrent requests: enough to hide the round trip.
 const REQUESTS: usize = 16;
@@ -88,7 +88,7 @@ async fn line_for(client: &Client, path: &RemotePath, args: &LsArgs) -> CommandR
 
 async fn entries(client: &Client, directory: &RemotePath) -> CommandResult<Vec<ListingLine>> {
     let entries = client.list(directory.bytes()).await?;
-    let line = |entry: torchfs_core::meta::DirEntry| ListingLine {
+    let line = |entry: torchfs_protocol::meta::DirEntry| ListingLine {
         name: entry.name.as_bytes().to_vec(),
         path: directory.join(entry.name.as_bytes()),
         attr: entry.attr,

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::time::Instant;
-use torchfs_core::security::JoinSecrets;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, MetaId, admin};
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
+use torchfs_protocol::security::JoinSecrets;
 
 /// Delay before a new cluster forms. Running mounts and storage nodes reconnect within this time.
 const FOUNDING_DELAY: Duration = Duration::from_secs(1);

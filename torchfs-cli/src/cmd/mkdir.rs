@@ -4,8 +4,8 @@ use super::paths::{RemotePaths, check_parent};
 use super::stat_if_exists;
 use crate::args::{GlobalArgs, MkdirArgs, RemotePath};
 use crate::exit::{BatchResult, CommandResult};
-use torchfs_core::meta::{AttrChange, FileKind};
 use torchfs_core::{Client, ErrorKind};
+use torchfs_protocol::meta::{AttrChange, FileKind};
 
 pub async fn run(global: &GlobalArgs, args: MkdirArgs) -> CommandResult {
     let RemotePaths { client, paths, .. } = RemotePaths::find(global, &args.paths).await?;

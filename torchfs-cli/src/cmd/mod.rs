@@ -79,10 +79,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use torchfs_core::cache::disk_bytes;
-use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::rpc::{Endpoint, PeerKind};
-use torchfs_core::security::{JoinSecret, Keyring};
 use torchfs_core::{CacheGroupOptions, Client, ClientBuilder, Error, ErrorKind, IoContext};
+use torchfs_protocol::meta::{Attr, FileKind};
+use torchfs_protocol::rpc::{Endpoint, PeerKind};
+use torchfs_protocol::security::{JoinSecret, Keyring};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::prelude::*;
 
@@ -276,7 +276,7 @@ fn check_stdin() -> CommandResult {
 
 /// Runs blocking work on a thread of its own.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> CommandResult<T> + Send + 'static) -> CommandResult<T> {
-    let done = torchfs_core::blocking::spawn_blocking(work).await;
+    let done = torchfs_protocol::blocking::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(CommandError::from(std::io::Error::other(error))))
 }
 

@@ -30,10 +30,10 @@ use std::pin::pin;
 use std::time::Duration;
 use torchfs_core::cache::check_entries;
 use torchfs_core::config::mount_table::require_cluster;
-use torchfs_core::private_dir::make_private;
-use torchfs_core::security::{ClientAccess, Role};
 use torchfs_core::{Context, ErrorKind, IoContext, config};
 use torchfs_fuse::{MountSession, RemountOptions, clear_mountpoint, remount};
+use torchfs_protocol::private_dir::make_private;
+use torchfs_protocol::security::{ClientAccess, Role};
 
 /// The message for a mount without a cluster.
 const WAITING: &str = "the cluster does not respond yet: programs that use the mount wait for it";

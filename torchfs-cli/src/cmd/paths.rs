@@ -19,9 +19,10 @@ use std::time::Duration;
 use torchfs_core::config::local_path::{path_without_links, real_path};
 use torchfs_core::config::mount_table::{bucket_url_of, require_cluster};
 use torchfs_core::config::{self, LocatedPath, mount_of};
-use torchfs_core::meta::FileKind;
 use torchfs_core::namespace::has_source_syntax;
-use torchfs_core::{Client, ErrorKind, IfFound};
+use torchfs_core::{Client, ErrorKind};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::FileKind;
 
 /// Deadline for finding a path in a mount. The mount waits for the cluster for longer.
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 use std::ffi::OsString;
 use std::future::ready;
 use torchfs_core::Client;
-use torchfs_core::meta::{Attr, AttrChange, FileKind};
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind};
 
 /// Changes that are sent at a time. The client batches them.
 const CHANGES_MAX: usize = 512;

@@ -7,8 +7,8 @@ use crate::output::{self, duration_text};
 use std::io::Write;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, admin};
+use torchfs_protocol::meta::FileKind;
 
 const DAY_SECONDS: u64 = 24 * 3600;
 

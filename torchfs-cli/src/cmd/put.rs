@@ -25,9 +25,9 @@ use std::task::{self, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::OnceCell;
 use torchfs_core::config::url_path;
-use torchfs_core::meta::Name;
 use torchfs_core::{Client, IoContext};
 use torchfs_objects::{Access, ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::Name;
 use torchfs_transfer::{CopyOutcome, LinkCount, Progress, SourceLinks, TreeOptions, TreeReport};
 use torchfs_transfer::{put_object, put_objects, put_stream, put_tree_outcome};
 

@@ -6,8 +6,8 @@ use crate::args::{GlobalArgs, QuotaAction, QuotaArgs, QuotaLimit, RemotePath};
 use crate::exit::{BatchResult, CommandResult};
 use crate::output::{self, count_text, json, printable, size_text, table};
 use std::ffi::OsString;
-use torchfs_core::meta::{Quota, QuotaUsage};
 use torchfs_core::{Client, InodeId};
+use torchfs_protocol::meta::{Quota, QuotaUsage};
 
 pub async fn run(global: &GlobalArgs, args: QuotaArgs) -> CommandResult {
     match args.action {

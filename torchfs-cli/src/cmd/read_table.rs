@@ -107,7 +107,7 @@ async fn respond(client: Option<&Client>, request: TableRequest) -> Result<Table
 }
 
 async fn write(output: PathBuf, fill: impl FnOnce(File) -> Result<()> + Send + 'static) -> Result<TableResponse> {
-    torchfs_core::blocking::blocking(move || fill(File::create(output).io(|| "create the read table")?)).await?;
+    torchfs_protocol::blocking::blocking(move || fill(File::create(output).io(|| "create the read table")?)).await?;
     Ok(TableResponse::Done {})
 }
 

@@ -14,12 +14,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
-use torchfs_core::blocking::blocking;
 use torchfs_core::client::{DamagedRecord, Recovered, UnsavedWrite};
 use torchfs_core::config::UnsavedWrites;
-use torchfs_core::text::shell_quoted;
 use torchfs_core::{Client, Error, ErrorKind};
 use torchfs_fuse::cache_dirs;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::text::shell_quoted;
 
 /// Maximum number of ranges in a message.
 const RANGES_SHOWN_MAX: usize = 3;

@@ -8,8 +8,8 @@ use crate::progress::ProgressDisplay;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::admin::{FileRepair, set_repair_rate};
-use torchfs_core::meta::NodeRecord;
 use torchfs_core::{NodeId, Progress};
+use torchfs_protocol::meta::NodeRecord;
 
 pub async fn run(global: &GlobalArgs, args: RepairArgs) -> CommandResult {
     if args.paths.is_empty() {

@@ -9,8 +9,8 @@ use crate::signal::StopSignals;
 use futures::{StreamExt, stream};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use torchfs_core::meta::{FileKind, FileVersion};
 use torchfs_core::{Client, ErrorKind};
+use torchfs_protocol::meta::{FileKind, FileVersion};
 
 /// Files removed concurrently. The metadata stores their removals together.
 const REMOVALS: usize = 32;

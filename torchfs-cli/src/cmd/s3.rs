@@ -14,10 +14,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 use torchfs_core::cache::Cache;
 use torchfs_core::client::Outage;
-use torchfs_core::meta::FileKind;
-use torchfs_core::private_dir::make_private;
-use torchfs_core::rpc::{PeerInfo, PeerKind};
 use torchfs_core::{CacheGroupOptions, Client, Context, InodeId, IoContext};
+use torchfs_protocol::meta::FileKind;
+use torchfs_protocol::private_dir::make_private;
+use torchfs_protocol::rpc::{PeerInfo, PeerKind};
 use torchfs_s3::{AccessKeys, GatewaySettings};
 
 /// How long a request waits for a cluster that does not answer. SDKs wait a minute, and repeat it after 503.

@@ -4,9 +4,9 @@ use super::connect;
 use crate::args::{GlobalArgs, ScrubArgs};
 use crate::exit::{BatchResult, CommandResult};
 use crate::output::{self, count_text, printable, short_time_text, table};
-use torchfs_core::meta::{NodeRecord, Timestamp};
-use torchfs_core::shard::{ScrubRequest, ScrubStatus};
 use torchfs_core::{NodeId, admin};
+use torchfs_protocol::meta::{NodeRecord, Timestamp};
+use torchfs_protocol::shard::{ScrubRequest, ScrubStatus};
 
 pub async fn run(global: &GlobalArgs, args: ScrubArgs) -> CommandResult {
     let request = if args.now { ScrubRequest::Start } else { ScrubRequest::Status };

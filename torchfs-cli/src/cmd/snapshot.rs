@@ -14,7 +14,7 @@ use crate::output::{self, count_text, json, printable, short_time_text, size_tex
 use crate::signal::StopSignals;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
-use torchfs_core::meta::{SnapshotInfo, SnapshotState};
+use torchfs_protocol::meta::{SnapshotInfo, SnapshotState};
 use torchfs_transfer::snapshot_paths::{part_below, split_label};
 
 pub async fn run(global: &GlobalArgs, args: SnapshotArgs, stop: &mut StopSignals) -> CommandResult {

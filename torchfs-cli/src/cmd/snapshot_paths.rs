@@ -2,8 +2,8 @@
 
 use crate::args::RemotePath;
 use crate::output::{counted, printable};
-use torchfs_core::meta::{SnapshotInfo, SnapshotState};
 use torchfs_core::{Client, Result};
+use torchfs_protocol::meta::{SnapshotInfo, SnapshotState};
 use torchfs_transfer::snapshot_paths::part_below;
 
 /// Says once that a copy of these directories has left out snapshots, if it has. The copy is complete, so a failure of

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use torchfs_core::Client;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Concurrent requests: enough to hide the round trip.
 const REQUESTS: usize = 16;

@@ -19,10 +19,10 @@ use torchfs_core::cache::{CacheDiskStats, CacheStats};
 use torchfs_core::config::{mounted_directories, url_path};
 use torchfs_core::content::OriginStats;
 use torchfs_core::control::OutageStats;
-use torchfs_core::latency::LatencyStats;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{CacheGroupStats, Error, ErrorKind, MemoryStats, WriteBackStats};
 use torchfs_fuse::control::{MountReport, MountStats, RestartStats};
+use torchfs_protocol::latency::LatencyStats;
 
 /// Lines between repeated table headers.
 const LINES_PER_HEAD: u64 = 20;

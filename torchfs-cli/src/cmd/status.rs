@@ -11,13 +11,13 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 use torchfs_core::admin::{self, HealthFindings, HealthReport, ListedClient, MachineSummary, StorageNode};
-use torchfs_core::group::CacheGroupInfo;
 use torchfs_core::messages::duration_text;
-use torchfs_core::meta::maintenance::ClusterOverview;
-use torchfs_core::meta::{self, DelegationHolder, MetaStatus, NodeState, RetainedTotals, Timestamp};
-use torchfs_core::rpc::{PeerKind, PeerList};
-use torchfs_core::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 use torchfs_core::{Client, Error};
+use torchfs_protocol::group::CacheGroupInfo;
+use torchfs_protocol::meta::maintenance::ClusterOverview;
+use torchfs_protocol::meta::{self, DelegationHolder, MetaStatus, NodeState, RetainedTotals, Timestamp};
+use torchfs_protocol::rpc::{PeerKind, PeerList};
+use torchfs_protocol::settings::{COLLECT_INTERVAL, GARBAGE_GRACE};
 
 /// Number of clients, or of cache groups, in a table.
 const CLIENTS_SHOWN_MAX: usize = 20;

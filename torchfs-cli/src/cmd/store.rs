@@ -7,8 +7,8 @@ use crate::exit::{CommandError, CommandResult};
 use crate::output::size_text;
 use crate::signal::StopSignals;
 use torchfs_core::Context;
-use torchfs_core::security::Keyring;
-use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
+use torchfs_protocol::security::Keyring;
+use torchfs_protocol::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 use torchfs_store::{StoreConfig, StoreNode};
 
 pub async fn run(global: &GlobalArgs, args: StoreArgs, stop: &mut StopSignals) -> CommandResult {

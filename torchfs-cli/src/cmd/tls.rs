@@ -4,8 +4,8 @@ use super::{cannot_connect, connect, metas};
 use crate::args::{GlobalArgs, TlsArgs};
 use crate::exit::{CommandError, CommandResult};
 use torchfs_core::messages::split_hint;
-use torchfs_core::security::Keyring;
 use torchfs_core::{ErrorKind, admin};
+use torchfs_protocol::security::Keyring;
 
 pub async fn run(global: &GlobalArgs, args: TlsArgs) -> CommandResult {
     if args.rotate_authority || args.finish_rotation {

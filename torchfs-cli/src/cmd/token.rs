@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use torchfs_core::admin::{self, TokenOptions};
-use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::rpc::is_loopback;
-use torchfs_core::security::{ClientAccess, TokenGrant};
 use torchfs_core::{Client, Progress};
+use torchfs_protocol::meta::{Attr, FileKind};
+use torchfs_protocol::rpc::is_loopback;
+use torchfs_protocol::security::{ClientAccess, TokenGrant};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use torchfs_core::Client;
 use torchfs_core::ErrorKind::{Exists, IsDirectory, NotDirectory, NotEmpty};
 use torchfs_core::client::{RestoredFiles, UndeleteReport};
-use torchfs_core::meta::{FileKind, FileVersion};
+use torchfs_protocol::meta::{FileKind, FileVersion};
 
 pub async fn run(global: &GlobalArgs, args: UndeleteArgs) -> CommandResult {
     let given: Vec<OsString> = args.paths.into_iter().chain(args.to.clone()).collect();

@@ -6,7 +6,7 @@ use std::path::Path;
 use torchfs_core::Client;
 use torchfs_core::cache::root_of_instance;
 use torchfs_core::client::{UnsavedWrite, unsaved_writes};
-use torchfs_core::text::shell_quoted;
+use torchfs_protocol::text::shell_quoted;
 
 /// Checks at the end of a mount or agent whether it left unsaved writes.
 /// Fails if there are unsaved writes of the process `pid`.

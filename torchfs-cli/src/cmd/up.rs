@@ -13,13 +13,13 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_core::cache::Cache;
-use torchfs_core::rpc::PeerKind;
-use torchfs_core::security::{ClientAccess, Encryption, Keyring, TokenGrant};
-use torchfs_core::text::shell_quoted;
 use torchfs_core::{Client, Error, ErrorKind, IoContext, admin};
 use torchfs_fuse::{MountOptions, clear_mountpoint, mount};
 use torchfs_local::LocalCluster;
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::rpc::PeerKind;
+use torchfs_protocol::security::{ClientAccess, Encryption, Keyring, TokenGrant};
+use torchfs_protocol::text::shell_quoted;
 
 const DEFAULT_PORT: u16 = 7100;
 

@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tokio::io::AsyncWriteExt;
 use torchfs_core::client::{ListedVersion, VersionDepth};
-use torchfs_core::meta::{FileKind, FileVersion, Timestamp, VersionEnd};
 use torchfs_core::{Client, IoContext};
+use torchfs_protocol::meta::{FileKind, FileVersion, Timestamp, VersionEnd};
 use torchfs_transfer::ContentReader;
 
 pub async fn run(global: &GlobalArgs, args: VersionsArgs) -> CommandResult {

@@ -28,8 +28,8 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 use torchfs_core::config::mount_table::require_cluster;
 use torchfs_core::config::{mount_of, url_path};
-use torchfs_core::meta::Timestamp;
 use torchfs_core::{IoContext, admin};
+use torchfs_protocol::meta::Timestamp;
 
 /// Time after which a browser loads the page again.
 const REFRESH_SECONDS: u64 = 10;

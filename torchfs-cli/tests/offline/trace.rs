@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use torchfs_core::InodeId;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 use torchfs_tests::{CommandOutput, run};
 use torchfs_trace::{OperationRecord, TraceEncoder, TraceItem, TracedOp};
 

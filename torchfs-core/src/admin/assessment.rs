@@ -8,13 +8,13 @@ use super::{machines, repair_status, upkeep};
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::messages::{count_text, counted, more_nodes_hint, short_time_text, size_text};
-use crate::meta::{
+use std::fmt;
+use torchfs_protocol::meta::{
     DelegationHolder, MetaHealth, NodeRecord, NodeState, RestoredBackup, Status, StoreStatus, VerdictFacts,
     WRITING_NODES_MIN, loads_without_room,
 };
-use crate::security::SecurityState;
-use crate::text::printable;
-use std::fmt;
+use torchfs_protocol::security::SecurityState;
+use torchfs_protocol::text::printable;
 
 /// Disk usage of a metadata node from which on there is a warning.
 const DISK_FULL_PERCENT: u64 = 80;
@@ -357,11 +357,11 @@ pub(super) fn too_few_nodes<'a>(
 mod tests {
     use super::super::loss::LossCheck;
     use super::*;
-    use crate::meta::{
+    use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
+    use torchfs_protocol::meta::{
         Health, MachineHealth, MetaStatus, NodeLoad, RepairStatus, StorageHealth, StorageMachine, StripeSpread,
         Timestamp,
     };
-    use crate::{ClusterId, MapVersion, MetaId, NodeUuid, StripeId};
 
     fn cluster(stores: &[NodeState], metas: &[&str]) -> Health {
         let record = |(id, state): (u32, &NodeState)| NodeRecord {

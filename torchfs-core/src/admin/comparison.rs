@@ -6,15 +6,15 @@
 
 use super::faults::{ExaminedPart, FaultyShard, ShardFault, condition_by_blocks, present_records, read_shards};
 use crate::layout::Stripe;
-use crate::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
 use crate::progress::Progress;
-use crate::rpc::StoreClient;
-use crate::settings::LIST_ENTRIES_MAX;
-use crate::shard::{ShardStat, ShardStore};
 use crate::{Client, NodeId, Result, ShardId, StripeId};
 use futures::future::{join_all, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use torchfs_protocol::meta::{NodeRecord, NodeState, Redundancy, STRIPE_CONDITIONS_MAX, StripeCondition};
+use torchfs_protocol::rpc::StoreClient;
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
+use torchfs_protocol::shard::{ShardStat, ShardStore};
 
 /// A storage node may list a shard with up to this many bytes less than it has.
 const LENGTH_TOLERANCE: u32 = 2048;

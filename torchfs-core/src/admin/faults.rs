@@ -6,11 +6,8 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
-use crate::integrity::ShardHash;
 use crate::layout::Stripe;
-use crate::meta::StripeCondition;
 use crate::progress::Progress;
-use crate::settings::BLOCK_BYTES;
 use crate::stripe::{ShardSet, find_wrong_parity};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
@@ -20,6 +17,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::StripeCondition;
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 /// Stripes that are read at the same time, and the most content that they have together.
 const STRIPES_IN_FLIGHT: usize = 16;

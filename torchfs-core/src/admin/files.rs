@@ -4,18 +4,18 @@
 //! [`affected_files`]. A batch spans directories, so small files that share a stripe also share its requests.
 
 use super::faults::confirm_loss;
-use crate::IfFound;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
-use crate::meta::{Attr, FileKind, OriginObjectId, StripeCondition};
 use crate::namespace::origin_bytes;
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use std::collections::{BTreeMap, BTreeSet};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind, OriginObjectId, StripeCondition};
 
 /// A batch ends after the page of a directory with which it has so many stripes.
 const BATCH_STRIPES: usize = if cfg!(test) { 8 } else { 1024 };

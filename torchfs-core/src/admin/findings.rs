@@ -5,17 +5,17 @@
 use super::loss::LossCheck;
 use super::peers::{ListedClient, PeerVersions, peer_text};
 use super::repair_status::{self, StorageNode};
-use crate::group::CacheGroupInfo;
 use crate::ids::{MetaId, NodeId};
 use crate::layout::Profile;
-use crate::meta::maintenance::{ClusterOverview, EarlyExpiry, PeerLoad};
-use crate::meta::tolerance::ToleranceReport;
-use crate::meta::{
+use torchfs_protocol::group::CacheGroupInfo;
+use torchfs_protocol::meta::maintenance::{ClusterOverview, EarlyExpiry, PeerLoad};
+use torchfs_protocol::meta::tolerance::ToleranceReport;
+use torchfs_protocol::meta::{
     DelegationHolder, Health, MachineHealth, MetaHealth, OriginTotals, RepairStatus, RestoredBackup, RetainedTotals,
     Status, StorageMachine, Timestamp,
 };
-use crate::rpc::PeerList;
-use crate::security::SecurityState;
+use torchfs_protocol::rpc::PeerList;
+use torchfs_protocol::security::SecurityState;
 
 /// The state of a cluster as its nodes report it.
 #[derive(Clone, Debug)]
@@ -57,33 +57,6 @@ pub struct HealthFindings {
 }
 
 impl HealthFindings {
-    /// The findings of a cluster that has nothing else to report.
-    #[doc(hidden)]
-    pub fn new(health: Health, machines: MachineHealth) -> Self {
-        HealthFindings {
-            status: health.status.clone(),
-            profile: health.profile,
-            health,
-            repair: RepairStatus::default(),
-            retained: RetainedTotals::default(),
-            origins: None,
-            holders: None,
-            unhashed_stripes: None,
-            reasons_down: Vec::new(),
-            bad_shards: Vec::new(),
-            security: SecurityState::new(false, []),
-            restored: None,
-            loss: None,
-            peers: PeerVersions::default(),
-            cache_groups: Vec::new(),
-            machines,
-            overview: ClusterOverview::default(),
-            tolerance: None,
-            early_expiry: None,
-            loads: Vec::new(),
-        }
-    }
-
     /// The storage nodes.
     pub fn storage_nodes(&self) -> Vec<StorageNode> {
         self.status.stores.iter().map(|store| StorageNode::new(store, &self.repair, &self.peers)).collect()
@@ -122,27 +95,6 @@ impl HealthFindings {
         self.loads.iter().filter_map(|peer| Some((peer.usage?.certificate?.1, peer_text(peer)))).chain(leader).min()
     }
 
-    /// The clients that move data or send requests, the busiest first, each with the name of its token.
-    #[doc(hidden)]
-    pub fn busy_clients(&self) -> Vec<(&PeerLoad, Option<String>)> {
-        // An idle mount sends a request or two in a second. A request counts as much as a block.
-        let load = |peer: &PeerLoad| {
-            let usage = peer.usage.unwrap_or_default();
-            let requests = peer.requests_per_second.saturating_sub(2).saturating_mul(64 << 10);
-            usage.read_bytes_per_second.saturating_add(usage.written_bytes_per_second).saturating_add(requests)
-        };
-        let mut busy: Vec<&PeerLoad> =
-            self.loads.iter().filter(|peer| peer.program.is_some() && load(peer) > 0).collect();
-        busy.sort_by_key(|peer| std::cmp::Reverse(load(peer)));
-        busy.into_iter().map(|peer| (peer, self.peers.token_name(peer.token))).collect()
-    }
-
-    /// The machines of the storage nodes.
-    #[doc(hidden)]
-    pub fn machines(&self) -> &[StorageMachine] {
-        &self.machines.machines
-    }
-
     /// The clients that are connected to the leader.
     pub fn clients(&self) -> Option<&PeerList> {
         self.peers.clients()
@@ -152,12 +104,6 @@ impl HealthFindings {
     /// only those of its own token.
     pub fn listed_clients(&self) -> Vec<ListedClient> {
         self.peers.listed_clients()
-    }
-
-    /// The cache groups that have nodes. A client with a scope gets only those of its own token.
-    #[doc(hidden)]
-    pub fn cache_groups(&self) -> &[CacheGroupInfo] {
-        &self.cache_groups
     }
 
     /// The release of a metadata node, if it answered.
@@ -203,5 +149,58 @@ impl HealthFindings {
     pub fn damaged_stripes(&self) -> u64 {
         let unreadable = self.lost_stripes() + self.loss.as_ref().map_or(0, |loss| loss.unavailable);
         self.health.storage.lost_stripes.saturating_sub(unreadable)
+    }
+}
+
+#[doc(hidden)]
+impl HealthFindings {
+    /// The findings of a cluster that has nothing else to report.
+    pub fn new(health: Health, machines: MachineHealth) -> Self {
+        HealthFindings {
+            status: health.status.clone(),
+            profile: health.profile,
+            health,
+            repair: RepairStatus::default(),
+            retained: RetainedTotals::default(),
+            origins: None,
+            holders: None,
+            unhashed_stripes: None,
+            reasons_down: Vec::new(),
+            bad_shards: Vec::new(),
+            security: SecurityState::new(false, []),
+            restored: None,
+            loss: None,
+            peers: PeerVersions::default(),
+            cache_groups: Vec::new(),
+            machines,
+            overview: ClusterOverview::default(),
+            tolerance: None,
+            early_expiry: None,
+            loads: Vec::new(),
+        }
+    }
+
+    /// The clients that move data or send requests, the busiest first, each with the name of its token.
+    pub fn busy_clients(&self) -> Vec<(&PeerLoad, Option<String>)> {
+        // An idle mount sends a request or two in a second. A request counts as much as a block.
+        let load = |peer: &PeerLoad| {
+            let usage = peer.usage.unwrap_or_default();
+            let requests = peer.requests_per_second.saturating_sub(2).saturating_mul(64 << 10);
+            usage.read_bytes_per_second.saturating_add(usage.written_bytes_per_second).saturating_add(requests)
+        };
+        let mut busy: Vec<&PeerLoad> =
+            self.loads.iter().filter(|peer| peer.program.is_some() && load(peer) > 0).collect();
+        busy.sort_by_key(|peer| std::cmp::Reverse(load(peer)));
+        busy.into_iter().map(|peer| (peer, self.peers.token_name(peer.token))).collect()
+    }
+
+    /// The machines of the storage nodes.
+    pub fn machines(&self) -> &[StorageMachine] {
+        &self.machines.machines
+    }
+
+    /// The cache groups that have nodes. A client with a scope gets only those of its own token.
+    pub fn cache_groups(&self) -> &[CacheGroupInfo] {
+        &self.cache_groups
     }
 }

@@ -14,16 +14,16 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::{duration_text, split_hint};
-use crate::meta::{NodeRecord, OriginObjectId, RepairStatus, StripeCondition};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
-use crate::text::shell_quoted_bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use torchfs_protocol::meta::{NodeRecord, OriginObjectId, RepairStatus, StripeCondition};
+use torchfs_protocol::text::shell_quoted_bytes;
 
 /// Objects of lazy files that are checked at a time.
 const OBJECTS_MAX: usize = 256;

@@ -10,14 +10,14 @@ use super::{loss, members};
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::meta::{Health, NodeState, RetainedTotals, Status, StoreStatus};
-use crate::rpc::{Endpoint, StoreClient};
-use crate::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
-use crate::shard::ShardStore;
-use crate::text::printable;
 use futures::future::{BoxFuture, join_all};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_protocol::meta::{Health, NodeState, RetainedTotals, Status, StoreStatus};
+use torchfs_protocol::rpc::{Endpoint, StoreClient};
+use torchfs_protocol::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
+use torchfs_protocol::shard::ShardStore;
+use torchfs_protocol::text::printable;
 
 /// Maximum number of nodes that are asked why they are down.
 const DOWN_NODES_MAX: usize = 16;

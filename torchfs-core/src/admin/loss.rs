@@ -5,14 +5,14 @@
 //! allows.
 
 use super::faults::confirm_loss;
-use crate::meta::StripeCondition;
-use crate::rpc::{Endpoint, suspect_stripes};
 use crate::{Client, Result, StripeId};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::sleep;
+use torchfs_protocol::meta::StripeCondition;
+use torchfs_protocol::rpc::{Endpoint, suspect_stripes};
 
 /// How long stripes are read. The others are judged by those that were.
 const READING_TIME: Duration = Duration::from_secs(10);

@@ -8,10 +8,10 @@ use super::findings::HealthFindings;
 use super::repair_status::of_node;
 use super::tolerance;
 use crate::messages::{counted, duration_text, size_text};
-use crate::meta::maintenance::{REPAIR_BYTES_PER_SECOND, is_node_full};
-use crate::meta::{MachineHealth, NodeLoad, NodeState, RepairStatus, StorageMachine, StoreStatus};
-use crate::text::printable;
 use std::time::Duration;
+use torchfs_protocol::meta::maintenance::{REPAIR_BYTES_PER_SECOND, is_node_full};
+use torchfs_protocol::meta::{MachineHealth, NodeLoad, NodeState, RepairStatus, StorageMachine, StoreStatus};
+use torchfs_protocol::text::printable;
 
 /// Of several machines, those with several nodes of which none answers. A single one may only have lost its process.
 pub(super) fn down(findings: &HealthFindings) -> Vec<&StorageMachine> {
@@ -154,15 +154,19 @@ fn seconds_text(seconds: u64) -> String {
 }
 
 /// The storage nodes of one machine together.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 pub struct MachineSummary {
+    /// The name by which reports refer to the machine.
     pub name: String,
     /// The labels above the host.
     pub rack: String,
+    /// The number of its storage nodes.
     pub nodes: u64,
+    /// How many of them are up.
     pub running_nodes: u64,
+    /// The space that their shards use.
     pub used_bytes: u64,
+    /// Their capacity.
     pub capacity_bytes: u64,
 }
 

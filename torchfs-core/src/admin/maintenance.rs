@@ -10,8 +10,8 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::{counted, hinted};
-use crate::meta::maintenance::{MaintenanceOp, StopEffects};
 use std::time::Duration;
+use torchfs_protocol::meta::maintenance::{MaintenanceOp, StopEffects};
 
 /// What stopping a machine, a rack or a storage node would do now.
 #[derive(Clone, Debug)]

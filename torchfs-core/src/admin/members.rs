@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::MetaId;
 use crate::messages::hinted;
-use crate::meta::{MembersReply, MembersRequest, MetaMember, MetaStore, RestoredBackup};
+use torchfs_protocol::meta::{MembersReply, MembersRequest, MetaMember, MetaStore, RestoredBackup};
 
 /// All metadata nodes, by number.
 pub async fn metadata_nodes(client: &Client) -> Result<Vec<MetaMember>> {

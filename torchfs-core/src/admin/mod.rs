@@ -55,8 +55,6 @@ pub use files::{AffectedFile, affected_files};
 pub use findings::HealthFindings;
 pub use fsck::{FileFinding, FileSystemCheck, FsckReport, fsck};
 pub use health::{health, retained_totals};
-#[doc(hidden)]
-pub use machines::MachineSummary;
 pub use maintenance::{StopCheck, check_stop, hold_repair, set_repair_rate};
 pub use members::{add_metadata_node, backup_source, confirm_restore, metadata_nodes, remove_metadata_node};
 pub use nodes::{
@@ -67,19 +65,24 @@ pub use peers::ListedClient;
 pub use repair::{FileRepair, RepairReport, repair};
 pub use repair_status::StorageNode;
 pub use tls::{TlsStatus, allow_plain, finish_rotation, force_rotation_end, require_tls, rotate_authority, tls_status};
-#[doc(hidden)]
-pub use tokens::{TOKEN_NAME_CHARS_MAX, token_id_in};
 pub use tokens::{TokenList, TokenOptions, create_token, create_token_with, revoke_token, tokens};
 pub use tolerance::set_tolerance;
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use {
+    machines::MachineSummary,
+    tokens::{TOKEN_NAME_CHARS_MAX, token_id_in},
+};
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::security::{Keyring, TokenGrant};
-    use crate::shard::ScrubRequest;
     use crate::{Client, ErrorKind, NodeId, Progress};
     use futures::TryStreamExt;
     use std::time::Duration;
+    use torchfs_protocol::security::{Keyring, TokenGrant};
+    use torchfs_protocol::shard::ScrubRequest;
 
     /// Programs can spawn the functions. The compiler checks this.
     fn _run_as_task(client: Client, keyring: Keyring) {

@@ -12,16 +12,16 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::Profile;
 use crate::messages::hinted;
-use crate::meta::{MetaOp, NodeRecord, NodeState};
 use crate::progress::Progress;
-use crate::rpc::{Endpoint, StoreClient};
-use crate::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
-use crate::shard::{ScrubRequest, ScrubStatus};
 use futures::future::join_all;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_protocol::meta::{MetaOp, NodeRecord, NodeState};
+use torchfs_protocol::rpc::{Endpoint, StoreClient};
+use torchfs_protocol::settings::{HEARTBEAT_INTERVAL, NODE_DOWN_AFTER};
+use torchfs_protocol::shard::{ScrubRequest, ScrubStatus};
 
 /// Maximum number of requests. Removing a node with millions of shards takes longer than one request may; the next
 /// request continues.

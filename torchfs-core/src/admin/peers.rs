@@ -4,13 +4,13 @@
 //! metadata node for its own release, and takes the list of peers from the leader.
 
 use crate::ids::{MetaId, NodeUuid};
-use crate::meta::Status;
-use crate::meta::maintenance::PeerLoad;
-use crate::rpc::{ClientAccount, ConnectedClient, Endpoint, PeerList, PeerReport, VERSION, peer_report_of};
-use crate::security::{TokenDescription, TokenId};
-use crate::text::printable;
 use futures::future::join_all;
 use std::collections::BTreeMap;
+use torchfs_protocol::meta::Status;
+use torchfs_protocol::meta::maintenance::PeerLoad;
+use torchfs_protocol::rpc::{ClientAccount, ConnectedClient, Endpoint, PeerList, PeerReport, VERSION, peer_report_of};
+use torchfs_protocol::security::{TokenDescription, TokenId};
+use torchfs_protocol::text::printable;
 
 /// A client that is connected to the metadata leader, with its token and user.
 #[derive(Clone, Debug, PartialEq, Eq)]

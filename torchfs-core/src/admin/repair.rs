@@ -12,13 +12,13 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::layout::Stripe;
 use crate::messages::hinted;
-use crate::meta::{NodeState, STRIPE_CONDITIONS_MAX, StripeCondition};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
-use crate::settings::SHARDS_MAX;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_protocol::meta::{NodeState, STRIPE_CONDITIONS_MAX, StripeCondition};
+use torchfs_protocol::settings::SHARDS_MAX;
 
 /// Stripes that are checked at a time. All their shards may be faulty, and one query must be able to name them.
 const STRIPES_AT_ONCE: usize = STRIPE_CONDITIONS_MAX / SHARDS_MAX;

@@ -6,10 +6,10 @@ use super::peers::PeerVersions;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::{counted, duration_text, size_text};
-use crate::meta::{NodeLoad, NodeRecord, RepairStatus, StoreStatus};
-use crate::text::printable;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::meta::{NodeLoad, NodeRecord, RepairStatus, StoreStatus};
+use torchfs_protocol::text::printable;
 
 /// Time between two questions while waiting.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -165,7 +165,7 @@ impl RepairDeadline {
 mod tests {
     use super::*;
     use crate::NodeUuid;
-    use crate::meta::NodeState;
+    use torchfs_protocol::meta::NodeState;
 
     fn stores() -> Vec<StoreStatus> {
         let record = |id| NodeRecord {

@@ -7,15 +7,15 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::hinted;
-use crate::meta::Status;
-use crate::meta::maintenance::USAGE_INTERVAL;
-use crate::rpc::{self, Endpoint, MetaClient, StoreClient};
-use crate::security::{
+use futures::future::join_all;
+use std::net::IpAddr;
+use torchfs_protocol::meta::Status;
+use torchfs_protocol::meta::maintenance::USAGE_INTERVAL;
+use torchfs_protocol::rpc::{self, Endpoint, MetaClient, StoreClient};
+use torchfs_protocol::security::{
     AuthorityFingerprint, AuthorityPem, CertificateAuthority, Encryption, Keyring, KnownCluster, Role, SecurityOp,
     TlsConfig,
 };
-use futures::future::join_all;
-use std::net::IpAddr;
 
 /// How a cluster uses TLS.
 #[derive(Clone, Debug)]

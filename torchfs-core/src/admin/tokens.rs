@@ -8,17 +8,17 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::messages::hinted;
-use crate::meta::{FeatureOp, FileKind, MetaOp, NodeRecord};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
-use crate::security::{
-    ClientAccess, JoinToken, NewToken, ScopeDirectory, SecurityOp, Token, TokenDescription, TokenGrant, TokenId,
-};
-use crate::text::controls_terminal;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use torchfs_protocol::meta::{FeatureOp, FileKind, MetaOp, NodeRecord};
+use torchfs_protocol::security::{
+    ClientAccess, JoinToken, NewToken, ScopeDirectory, SecurityOp, Token, TokenDescription, TokenGrant, TokenId,
+};
+use torchfs_protocol::text::controls_terminal;
 
 /// How long the creation of a token waits for the leader to count the files.
 const COUNTING_DEADLINE: Duration = Duration::from_secs(5);

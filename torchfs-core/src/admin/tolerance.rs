@@ -7,8 +7,8 @@ use super::findings::HealthFindings;
 use crate::client::Client;
 use crate::error::Result;
 use crate::messages::{counted, size_text};
-use crate::meta::maintenance::MaintenanceOp;
-use crate::meta::tolerance::{FailureCounts, ToleranceChange, ToleranceOption, ToleranceReport};
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
+use torchfs_protocol::meta::tolerance::{FailureCounts, ToleranceChange, ToleranceOption, ToleranceReport};
 
 /// Sets how many machines, and how many racks, stripes are spread to survive. `None` keeps a number. Stored stripes follow
 /// with [`set_rebalancing`](super::set_rebalancing).

@@ -4,9 +4,9 @@
 use super::findings::HealthFindings;
 use super::tolerance::full_machines_advice;
 use crate::messages::{duration_text, short_time_text, size_text};
-use crate::meta::BACKUP_HOLD;
-use crate::meta::maintenance::{EarlyExpiry, SpaceShortage};
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::meta::BACKUP_HOLD;
+use torchfs_protocol::meta::maintenance::{EarlyExpiry, SpaceShortage};
 
 /// Running processes renew their certificates long before so little time is left.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -1,12 +1,12 @@
 //! Builds the index of a snapshot, with the members of its archives and the lines of its text files.
 
 use super::tar_rows::archive_rows;
-use crate::blocking::blocking;
 use crate::{Client, Context, Error, InodeId, Progress, RemotePath, Result};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_protocol::blocking::blocking;
 
 /// Archives that are read at a time.
 const ARCHIVES_AT_A_TIME: usize = 4;
@@ -25,7 +25,6 @@ pub struct IndexReport {
     pub skipped: Vec<(RemotePath, String)>,
 }
 
-#[doc(hidden)]
 impl Client {
     /// Builds the index of a snapshot, or replaces the index `outdated`. `is_wanted` gets the bytes of all archives and text
     /// files; `None` if it declines.

@@ -6,11 +6,11 @@
 use super::archive_file::ArchiveCursor;
 use super::format::{is_tar_header, other_data, refusal};
 use super::tar_records::{BLOCK_BYTES, EXTENSION_BYTES_MAX, TarRecords};
-use crate::meta::Timestamp;
 use crate::{Error, ErrorKind};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use tar::Header;
+use torchfs_protocol::meta::Timestamp;
 
 /// The uncompressed bytes of an archive.
 pub trait TarStream {

@@ -1,8 +1,8 @@
 //! [`TarRecords`]: what PAX and GNU extensions say about the next member of a tar archive, and the maps of sparse files.
 
-use crate::meta::Timestamp;
 use std::io::{self, Read};
 use std::ops::Range;
+use torchfs_protocol::meta::Timestamp;
 
 /// The unit of a tar archive.
 pub const BLOCK_BYTES: u64 = 512;

@@ -7,13 +7,13 @@ use super::tar_fields::webdataset_field;
 use super::tar_members::{MemberKind, TarExtent, scan};
 use super::tar_records::BLOCK_BYTES;
 use crate::content::FileContent;
-use crate::settings::PATH_BYTES_MAX;
 use crate::snapshot_index::{ArchiveMember, ArchiveRows};
-use crate::text::printable;
 use crate::{Client, Error, ErrorKind, Progress, Result};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
+use torchfs_protocol::settings::PATH_BYTES_MAX;
+use torchfs_protocol::text::printable;
 
 /// The members of an archive are in memory together.
 const MEMBERS_MAX: usize = 1 << 24;

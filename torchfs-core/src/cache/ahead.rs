@@ -23,13 +23,13 @@ use crate::policy::prefetch::{AHEAD_PART, PREDICTED_EPOCHS};
 use crate::policy::{
     AffectedFiles, EpochProgress, Fetch, InsertCause, OrderName, OrderPosition, PreparedSchedule, Timeline,
 };
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
+use torchfs_protocol::waits::ReadPriority;
 
 /// A prefetched file arrives in parts of at most this length: a stripe of four full shards.
 pub(super) const PART_BYTES: u64 = 16 * CHUNK_BYTES;

@@ -5,13 +5,13 @@ use super::epoch_detector::SLICED_BYTES_MIN;
 use super::readahead::Readahead;
 use super::reading::{Reading, whole_bytes_max};
 use super::{ByteSource, CHUNK_BYTES, DataFile, Shared};
-use crate::buffer_pool;
 use crate::error::Result;
 use crate::policy::{AnnouncedOpen, OrderPosition};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use torchfs_protocol::buffer_pool;
 
 thread_local! {
     /// For [`CachedFile::with_content`]: at most 1 MiB for each thread that calls it.

@@ -7,11 +7,11 @@ use super::DiskHealth;
 use super::instance_dir::damage_dir;
 use crate::error::{IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
-use crate::private_dir::{list, make_private, sync};
 use rustc_hash::FxHashSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_protocol::private_dir::{list, make_private, sync};
 
 /// The marks in the directory of a cache. Each is an empty file.
 #[derive(Debug)]

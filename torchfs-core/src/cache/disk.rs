@@ -17,11 +17,8 @@ use super::chunks::uncovered;
 use super::disk_health::DiskHealth;
 use super::index_file::{IndexFile, IndexRecord, MEMBER_BYTES_MAX, StoredIndex};
 use super::instance_dir::{CacheLock, check_without_index, parse_hex};
-use crate::buffer_pool;
-use crate::direct_io::{AlignedBuffer, direct_alignment};
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, FileKey};
-use crate::private_dir::list;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
@@ -35,6 +32,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::direct_io::{AlignedBuffer, direct_alignment};
+use torchfs_protocol::private_dir::list;
 
 /// Files of at most this size are reused for other content: creating a file costs as much as writing it.
 const SPARE_BYTES_MAX: u64 = 1 << 20;

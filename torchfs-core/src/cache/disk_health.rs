@@ -6,7 +6,6 @@
 mod watchdog;
 
 use crate::error::{Error, ErrorKind, IoContext, Result};
-use crate::metrics::{CACHE_DISK_FAILURES, CACHE_DISK_SET_ASIDE, InstanceCounter};
 use parking_lot::Mutex;
 use rand::Rng;
 use rustix::fs::{Advice, Mode, OFlags};
@@ -19,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use torchfs_protocol::metrics::{CACHE_DISK_FAILURES, CACHE_DISK_SET_ASIDE, InstanceCounter};
 use watchdog::RunningCalls;
 
 /// So many failures within this time set a disk aside.
@@ -75,7 +75,6 @@ pub(crate) fn is_disk_failure(error: &Error) -> bool {
 
 /// Whether an error of a cache directory shows a full or failed disk, and no wrong setting. A client then starts without
 /// the disk. A read-only file system has failed only if it has a cache.
-#[doc(hidden)]
 pub fn is_full_or_failed(dir: &Path, error: &Error) -> bool {
     match error.kind() {
         ErrorKind::NoSpace => true,

@@ -15,7 +15,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::DataFile;
 use crate::policy::eviction::NextUse;
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -26,6 +25,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::unconstrained;
 use tokio_util::sync::CancellationToken;
+use torchfs_protocol::waits::ReadPriority;
 
 /// It locks its entry when it is dropped.
 pub(super) type EntryTask = BoxFuture<'static, ()>;

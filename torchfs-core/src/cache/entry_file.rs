@@ -12,12 +12,12 @@ use super::index_file::{IndexRecord, SegmentPlace};
 use super::inflight::FetchedRange;
 use super::machine_cache::DiskWait;
 use super::{CHUNK_BYTES, Shared, disk};
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::buffer_pool;
 
 /// The result of a read from the disk of the cache.
 pub(super) enum DiskRead {

@@ -9,14 +9,14 @@ use super::epoch_detector::{EpochDetector, EpochSign};
 use super::readers::{AnsweredRequest, Bottleneck, ReaderTime, Readers, ScheduledTime, ThreadTime};
 use super::unnamed::{BegunEpoch, EpochReads, OrderOwners, UnnamedExamples};
 use crate::ids::InodeId;
-use crate::latency::Latency;
-use crate::metrics::CACHE_PREFETCHES_LATE;
 use crate::policy::OrderName;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::{AddAssign, Range};
 use std::time::{Duration, Instant};
+use torchfs_protocol::latency::Latency;
+use torchfs_protocol::metrics::CACHE_PREFETCHES_LATE;
 
 /// Most epochs of one name, or without a name, that have statistics: the latest.
 const EPOCHS_MAX: usize = 32;

@@ -2,7 +2,6 @@
 
 use super::chunks::uncovered;
 use crate::error::{Error, ErrorKind, Result};
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -13,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Fetched bytes, in the pieces in which they arrived.
 #[derive(Clone, Debug)]

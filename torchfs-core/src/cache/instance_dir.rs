@@ -4,7 +4,6 @@
 use super::index_file::StoredIndex;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::ClusterId;
-use crate::private_dir::{foreign_entry, list, make_private, restrict};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -13,6 +12,7 @@ use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use torchfs_protocol::private_dir::{foreign_entry, list, make_private, restrict};
 
 /// Most processes that can use one directory at the same time.
 const INSTANCES_MAX: u32 = 1024;
@@ -70,7 +70,6 @@ fn further_number(dir: &Path) -> Option<u32> {
 }
 
 /// The cache directory that was given to the process with this [directory](crate::cache::Cache::dir).
-#[doc(hidden)]
 pub fn root_of_instance(dir: &Path) -> &Path {
     let is_root = |root: &&Path| further_number(dir).is_some_and(|number| instance_dir(root, number) == dir);
     dir.ancestors().nth(2).filter(|root| is_root(root) && root.join("index").exists()).unwrap_or(dir)
@@ -81,7 +80,6 @@ fn instance_dir(root: &Path, number: u32) -> PathBuf {
 }
 
 /// The directory of one process, and its lock. A mount passes it from one server to the next.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct CacheLock {
     /// The cache directory, or one inside it.

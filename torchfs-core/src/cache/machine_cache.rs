@@ -19,11 +19,9 @@ use super::backoff::SkippedRange;
 use super::chunks::{PAGE_BYTES, widen};
 use super::disk::{self, Disk};
 use super::disk_health::DiskHealth;
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::ClusterId;
 use crate::policy::DataFile;
-use crate::private_dir::make_private;
 use bytes::Bytes;
 use ledger::{Ledger, LedgerFile, PagePlace, RegionLayout};
 use page_search::PageSearch;
@@ -37,6 +35,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::private_dir::make_private;
 
 /// The ledger learns of hits after at most so many bytes.
 const UNREPORTED_BYTES_MAX: u64 = 4 << 20;

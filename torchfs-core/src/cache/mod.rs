@@ -99,17 +99,11 @@ pub use cached_file::CachedFile;
 pub(crate) use checksums::{CheckedSpan, ReadCheck};
 pub(crate) use chunks::PAGE_BYTES;
 pub(crate) use damage_marks::DamageMarks;
-#[doc(hidden)]
-pub use disk::disk_bytes;
 pub use disk_health::CacheDiskStats;
-#[doc(hidden)]
-pub use disk_health::is_full_or_failed;
 pub(crate) use disk_health::{DiskHealth, nameless_file};
 pub(crate) use epochs::Availability;
 pub use epochs::{EpochRow, EpochStats, LoopTime};
 pub use instance_dir::check_entries;
-#[doc(hidden)]
-pub use instance_dir::{CacheLock, root_of_instance};
 pub(crate) use instance_dir::{GROUP_DIRECTORY, instance_dirs};
 pub(crate) use passing::PassingSource;
 pub(crate) use pins::PinnedPath;
@@ -120,20 +114,25 @@ pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
 pub(crate) use reading::{UncachedFile, whole_bytes_max};
 pub(crate) use store::{AdmissionPriority, DatasetDemand, WantedRange};
-#[doc(hidden)]
-pub use unnamed::called_by;
 pub(crate) use unnamed::{EpochReads, with_caller};
 pub use warm::{CacheCoverage, Warming};
+
+// For the front ends of this workspace.
 #[doc(hidden)]
-pub use waste::{TrafficWaste, WasteCause};
+pub use {
+    disk::disk_bytes,
+    disk_health::is_full_or_failed,
+    instance_dir::{CacheLock, root_of_instance},
+    unnamed::called_by,
+    waste::{TrafficWaste, WasteCause},
+};
+
 pub(crate) use writers::Writers;
 
 use crate::error::Result;
 use crate::ids::{ClusterId, FileKey};
-use crate::metrics::{self, InstanceCounter};
 use crate::policy::prefetch::{FORESEEN_BYTES_MAX, Prefetch};
 use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
-use crate::serial::{SerialGuard, SerialMutex};
 use async_trait::async_trait;
 use bytes::Bytes;
 use delayed_writes::DelayedWrites;
@@ -161,6 +160,8 @@ use std::time::Instant;
 use store::{ContentStore, FileStore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
+use torchfs_protocol::metrics::{self, InstanceCounter};
+use torchfs_protocol::serial::{SerialGuard, SerialMutex};
 use warm::Warmings;
 
 /// Unit of eviction and of checksums. Part of the index format.
@@ -419,7 +420,7 @@ impl Cache {
             group_writes: TaskTracker::new(),
             disk,
             segments,
-            descriptors: Descriptors::new(crate::descriptors::limit()),
+            descriptors: Descriptors::new(torchfs_protocol::descriptors::limit()),
             pins,
             limit_bytes,
             policies,

@@ -151,7 +151,7 @@ async fn a_stream_passes_the_page_cache_and_is_verified_at_its_next_read() {
     shard.scan(0..len).await;
     assert_eq!(rig.fetched().await, len);
     let file = std::fs::File::options().read(true).write(true).open(shard.file.path()).expect("opens");
-    if crate::direct_io::direct_alignment(&file).is_none() {
+    if torchfs_protocol::direct_io::direct_alignment(&file).is_none() {
         return torchfs_skip::skip("the temporary directory has no O_DIRECT");
     }
     assert!(!disk::read_nonblocking(&file, &mut [0], 20 * MIB), "it is not in the page cache");

@@ -14,7 +14,6 @@ use super::store::{
     ContentStore, DatasetDemand, FileStore, GroupPurpose, StoredPieces, WantedGroup, WantedPiece, WantedRange,
 };
 use super::{Cache, Shared};
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
@@ -27,6 +26,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_protocol::buffer_pool;
 use writes::GroupWrite;
 
 /// A piece keeps the buffer of its pages if they are at most this part longer. Otherwise it is copied.

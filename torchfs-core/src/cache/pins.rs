@@ -9,9 +9,9 @@ use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, FileKey};
 use crate::policy::{Dataset, PinSet};
-use crate::private_dir;
-use crate::private_dir::read_bounded;
 use std::path::PathBuf;
+use torchfs_protocol::private_dir;
+use torchfs_protocol::private_dir::read_bounded;
 
 const MAGIC: &[u8; 8] = b"TFSCPINS";
 const FORMAT_VERSION: u32 = 1;

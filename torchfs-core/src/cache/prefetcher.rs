@@ -5,12 +5,12 @@
 //! fetch a file, the reader of the file does.
 
 use super::{BatchLimits, Cache, PendingFetch};
-use crate::serial::serial_task;
 use async_trait::async_trait;
 use std::fmt::Debug;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::serial::serial_task;
 
 /// Most files in a batch: about forty per node of a small cluster.
 const BATCH_FILES_MAX: usize = 256;

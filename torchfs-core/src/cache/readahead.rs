@@ -7,7 +7,6 @@ use super::budget::{BufferBudget, BufferUse, MemoryPermit};
 use super::chunks::{cut, uncovered};
 use super::inflight::SharedFetch;
 use super::stream::{REORDER_BYTES_MAX, RUN_BYTES_MAX, ReadStream};
-use crate::waits::ReadPriority;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use torchfs_protocol::waits::ReadPriority;
 
 /// Default memory for all read buffers of a client: 256 MiB.
 pub const READ_BUFFER_BYTES_DEFAULT: u64 = 256 << 20;

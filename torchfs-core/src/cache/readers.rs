@@ -3,11 +3,11 @@
 //! The time from a request to its answer is waiting. The time between two requests of a thread is its own work, except
 //! for the time in which it waited for a processor.
 
-use crate::waits::Waits;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::ops::AddAssign;
 use std::time::{Duration, Instant};
+use torchfs_protocol::waits::Waits;
 
 /// This much time between two requests is the way from the mount to the reader and back: two context switches, and the
 /// kernel's work.

@@ -9,10 +9,8 @@ use super::inflight::{FetchedRange, SharedFetch};
 use super::readahead::{FetchRequest, Fetcher, PieceOrigin, ReadBuffers, ReadPiece, Readahead};
 use super::stream::RUN_BYTES_MAX;
 use super::{ByteSource, CHUNK_BYTES, Cache, READAHEAD_BYTES_DEFAULT, SMALL_FILE_BYTES_MAX, Shared};
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::waits::{ReadPriority, WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::collections::VecDeque;
@@ -22,6 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::waits::{ReadPriority, WaitCause, waiting_for};
 
 /// A file of at most this length is fetched whole when its first bytes are read.
 pub(crate) fn whole_bytes_max(has_cache: bool) -> u64 {

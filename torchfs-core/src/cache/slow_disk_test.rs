@@ -178,7 +178,7 @@ async fn a_shard_without_a_reader_reaches_the_disk_past_the_page_cache() {
     assert_eq!(rig.cache.shared.index().entry(key).expect("cached").stored_bytes(), bytes);
 
     let file = std::fs::File::open(rig.cache.open_file(key, bytes).expect("cached").path()).expect("opens");
-    if crate::direct_io::direct_alignment(&file).is_none() {
+    if torchfs_protocol::direct_io::direct_alignment(&file).is_none() {
         return torchfs_skip::skip("the temporary directory has no O_DIRECT");
     }
     assert!(!disk::read_nonblocking(&file, &mut [0], 20 * MIB));

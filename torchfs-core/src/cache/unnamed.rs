@@ -23,7 +23,6 @@ tokio::task_local! {
 }
 
 /// Runs the request of a thread of another process. All other calls are of this process.
-#[doc(hidden)]
 pub fn called_by<F: Future>(thread: u32, request: F) -> impl Future<Output = F::Output> {
     CALLER.scope(thread, request)
 }

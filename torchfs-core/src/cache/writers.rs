@@ -62,7 +62,7 @@ impl Writers {
             })
         };
         if let Some(thread) = thread {
-            crate::blocking::spawn_blocking(move || thread.work());
+            torchfs_protocol::blocking::spawn_blocking(move || thread.work());
         }
     }
 }

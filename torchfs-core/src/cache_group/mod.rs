@@ -18,16 +18,16 @@ pub(crate) use shard_files::remove_group_shards;
 
 use crate::cache::Cache;
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::group::{GroupLink, check_group_name};
 use crate::memory::MemoryBudget;
 use crate::messages::size_text;
-use crate::metrics::GROUP_HELD_BYTES;
 use crate::stripe::StripeIo;
 use nodes::GroupNodes;
 use owner::{Requester, ShardOwner};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::time::Instant;
+use torchfs_protocol::group::{GroupLink, check_group_name};
+use torchfs_protocol::metrics::GROUP_HELD_BYTES;
 
 /// How a client takes part in a cache group.
 ///

@@ -5,15 +5,9 @@
 
 use super::shard_files::ShardKey;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{
-    CacheNode, CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
-};
-use crate::integrity::ShardHash;
 use crate::layout::{Stripe, widen_to_chunks};
-use crate::metrics::{GROUP_FAILURES, GROUP_NODES, InstanceCounter};
 use crate::policy::group::{OwnerCandidate, earlier_owners, ranked_owners};
 use crate::recent_map::RecentMap;
-use crate::shard::{ShardBlocks, ShardRead};
 use crate::stripe::offload;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,6 +18,12 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::group::{
+    CacheNode, CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
+};
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::metrics::{GROUP_FAILURES, GROUP_NODES, InstanceCounter};
+use torchfs_protocol::shard::{ShardBlocks, ShardRead};
 
 /// Most bytes that a client prefetches from one node at a time: four full shards. Waiting readers get as much again.
 pub(super) const NODE_WINDOW_BYTES: u32 = 16 << 20;

@@ -12,17 +12,11 @@
 use super::CacheGroupStats;
 use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, ShardChunks, pause_after, repeat_time};
 use super::shard_files::{ShardFiles, ShardKey};
-use crate::blocking::{blocking, spawn_blocking};
 use crate::cache::Cache;
-use crate::checksum::block_checksums;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest, ReadPurpose};
 use crate::layout::{Stripe, widen_to_blocks};
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::metrics::{GROUP_FETCHED_BYTES, GROUP_HELD_BYTES, GROUP_SERVED_BYTES, InstanceCounter};
 use crate::policy::group::{OwnedShards, Purpose};
-use crate::settings::SHARD_BYTES_MAX;
-use crate::shard::{ShardBlocks, ShardRead};
 use crate::stripe::{StripeIo, check_range};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -34,6 +28,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use torchfs_protocol::blocking::{blocking, spawn_blocking};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest, ReadPurpose};
+use torchfs_protocol::metrics::{GROUP_FETCHED_BYTES, GROUP_HELD_BYTES, GROUP_SERVED_BYTES, InstanceCounter};
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::shard::{ShardBlocks, ShardRead};
 
 /// A request waits this long for fetches, and as long for memory. Together that is less than readers bear silence.
 const REQUEST_WAIT: Duration = Duration::from_millis(500);

@@ -6,13 +6,9 @@
 use super::nodes::{ChunksAnswer, GroupNode, GroupNodeList, GroupNodes, NODE_WINDOW_BYTES, ShardChunks, repeat_time};
 use crate::cache::Cache;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::ReadPurpose;
 use crate::layout::{ShardRange, Stripe};
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::metrics::{GROUP_READ_BYTES, InstanceCounter};
-use crate::settings::{GET_MANY_MAX, SHARD_BYTES_MAX};
 use crate::stripe::{StripeIo, StripeRead, check_range, join};
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
@@ -24,6 +20,10 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::group::ReadPurpose;
+use torchfs_protocol::metrics::{GROUP_READ_BYTES, InstanceCounter};
+use torchfs_protocol::settings::{GET_MANY_MAX, SHARD_BYTES_MAX};
+use torchfs_protocol::waits::ReadPriority;
 
 /// A request up to this size does not queue if a reader waits for it. Any other takes at least this much of a window.
 const SMALL_REQUEST_BYTES: usize = 256 << 10;

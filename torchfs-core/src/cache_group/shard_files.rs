@@ -8,16 +8,16 @@
 
 use crate::cache::{Cache, DiskHealth, GROUP_DIRECTORY};
 use crate::error::{Error, ErrorKind, IoContext, Result};
-use crate::group::CacheNodeId;
-use crate::integrity::{ShardHash, block_hashes, block_hashes_len};
 use crate::layout::widen_to_blocks;
-use crate::private_dir::{list, make_private, read_bounded, remove_file, replace_file};
 use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_protocol::group::CacheNodeId;
+use torchfs_protocol::integrity::{ShardHash, block_hashes, block_hashes_len};
+use torchfs_protocol::private_dir::{list, make_private, read_bounded, remove_file, replace_file};
 
 /// The format of the directory, at the beginning of the file `id`.
 const ID_PREFIX: &str = "torchfs-cache-node 1 ";

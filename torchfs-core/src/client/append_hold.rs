@@ -4,10 +4,10 @@
 
 use super::Client;
 use crate::ids::InodeId;
-use crate::meta::{DeferredOp, DelegationId, FeatureOp, MetaOp, MetaSession};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_protocol::meta::{DeferredOp, DelegationId, FeatureOp, MetaOp, MetaSession};
 
 /// How long an append or its commit waits for metadata here.
 const DEADLINE: Duration = Duration::from_secs(2);

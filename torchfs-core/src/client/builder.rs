@@ -13,7 +13,6 @@ use super::tables::catalog::Catalogs;
 use super::writing::Writing;
 use super::writing::staging::{self, Staging};
 use super::{Client, FileCreator, Inner, MarkMirror};
-use crate::blocking::blocking;
 use crate::cache::{Cache, CacheBuilder, PinnedPath, ReadBuffers, is_full_or_failed};
 use crate::cache_group::{CacheGroup, CacheGroupOptions, remove_group_shards};
 use crate::config::addrs::metadata_addrs;
@@ -23,27 +22,28 @@ use crate::config::units::MemorySize;
 use crate::content::{Access, FillPolicy, OriginParts, OriginSettings, RangeReader};
 use crate::erasure::{ChosenCodes, ErasureCode};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::group::GroupLink;
 use crate::ids::{ClusterId, InodeId};
 use crate::layout::Profile;
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::{ClientIdentity, MetaStore, Subdirectory};
 use crate::namespace::{Namespace, shown};
-use crate::observe::{Observed, RequestCounters};
-use crate::patience::Patience;
-use crate::private_dir::make_private;
 use crate::remote_path::without_scheme;
-use crate::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
-use crate::security::{Encryption, Keyring};
-use crate::serial::SerialMutex;
-use crate::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
-use crate::shard::ShardStores;
 use crate::stripe::StripeIo;
-use crate::waits::WaitCause;
 use futures::future::BoxFuture;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::group::GroupLink;
+use torchfs_protocol::meta::{ClientIdentity, MetaStore, Subdirectory};
+use torchfs_protocol::observe::{Observed, RequestCounters};
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::private_dir::make_private;
+use torchfs_protocol::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
+use torchfs_protocol::security::{Encryption, Keyring};
+use torchfs_protocol::serial::SerialMutex;
+use torchfs_protocol::settings::{META_DEADLINE, OPEN_FILES_INTERVAL};
+use torchfs_protocol::shard::ShardStores;
+use torchfs_protocol::waits::WaitCause;
 
 /// Default umask: only the owner may write.
 const UMASK_DEFAULT: u32 = 0o022;
@@ -97,22 +97,6 @@ impl ClientBuilder {
         self
     }
 
-    /// The number of the [directory](ClientBuilder::directory), which may have another name by now.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn root(mut self, ino: InodeId) -> Self {
-        self.root = Some(ino);
-        self
-    }
-
-    /// A later generation changes nothing before [`Vfs::take_over`](super::Vfs::take_over).
-    #[doc(hidden)]
-    #[must_use]
-    pub fn identity(mut self, identity: ClientIdentity) -> Self {
-        self.identity = Some(identity);
-        self
-    }
-
     /// Caches what was read, and saves writes that could not be committed (see [`unsaved_writes`](super::unsaved_writes)). The
     /// limit of the cache applies to each of the two.
     ///
@@ -152,25 +136,6 @@ impl ClientBuilder {
         self
     }
 
-    /// Takes the settings that it lacks from a job. With a directory, that includes a cache there, and its group.
-    /// Fails if the size of the directory's disk cannot be read.
-    #[doc(hidden)]
-    pub fn for_job(mut self, job: &JobSettings, cache_dir: Option<PathBuf>) -> Result<Self> {
-        self.patience.default_to(job.retry_timeout);
-        if job.memory.is_some() {
-            self.memory.get_or_insert(MemorySize::budget(job.memory));
-        }
-        let Some(dir) = cache_dir else { return Ok(self) };
-        let cache = job.cache_in(dir)?;
-        if let Some(group) = job.group.as_ref().filter(|_| self.group.is_none()) {
-            let options = group.options(cache.max_bytes);
-            options.owner_bytes(Some(cache.max_bytes)).context(|| GROUP_SIZE_VARIABLE)?;
-            self.group = Some(options);
-        }
-        self.cache = Some(if self.has_default_cache { cache.shared() } else { cache });
-        Ok(self)
-    }
-
     /// [`ClientBuilder::for_job`] with the directory of the default cache, if this client has that.
     async fn for_job_of(self, job: JobSettings, cluster: ClusterId) -> Result<Self> {
         let name = directory_name(format!("/library/{cluster}").as_ref());
@@ -203,9 +168,9 @@ impl ClientBuilder {
     }
 
     /// Sets the other clients of the [group](ClientBuilder::cache_group) for [`ClientBuilder::build_with`].
-    #[doc(hidden)]
     #[must_use]
-    pub fn group_link(mut self, link: Arc<dyn GroupLink>) -> Self {
+    #[cfg(test)]
+    pub(crate) fn group_link(mut self, link: Arc<dyn GroupLink>) -> Self {
         self.group_link = Some(link);
         self
     }
@@ -250,22 +215,6 @@ impl ClientBuilder {
     #[must_use]
     pub fn patience(mut self, limit: Duration) -> Self {
         self.patience = Patience::new(limit);
-        self
-    }
-
-    /// Continues a mount. The [patience](ClientBuilder::patience) applies only after the first connection.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn taking_over(mut self, takeover: Takeover) -> Self {
-        self.takeover = Some(takeover);
-        self
-    }
-
-    /// Reports a lost write-back queue also if the disk of the cache has lost its dirty marker.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn mark_mirror(mut self, mirror: &'static dyn MarkMirror) -> Self {
-        self.mark_mirror = Some(mirror);
         self
     }
 
@@ -329,14 +278,6 @@ impl ClientBuilder {
     pub fn without_filling(mut self) -> Self {
         self.is_without_filling = true;
         self
-    }
-
-    /// The files are the listing of one URL, and there are no storage nodes.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_bucket_listing(mut self) -> Self {
-        self.origins.is_bucket_listing = true;
-        self.without_filling()
     }
 
     /// Connects. The client prefetches with tasks on the present runtime, so that must run as long as it is used.
@@ -530,6 +471,62 @@ impl ClientBuilder {
             client.vfs().note_inherited_losses();
             Ok(client)
         })
+    }
+}
+
+#[doc(hidden)]
+impl ClientBuilder {
+    /// The number of the [directory](ClientBuilder::directory), which may have another name by now.
+    #[must_use]
+    pub fn root(mut self, ino: InodeId) -> Self {
+        self.root = Some(ino);
+        self
+    }
+
+    /// A later generation changes nothing before [`Vfs::take_over`](super::Vfs::take_over).
+    #[must_use]
+    pub fn identity(mut self, identity: ClientIdentity) -> Self {
+        self.identity = Some(identity);
+        self
+    }
+
+    /// Takes the settings that it lacks from a job. With a directory, that includes a cache there, and its group.
+    /// Fails if the size of the directory's disk cannot be read.
+    pub fn for_job(mut self, job: &JobSettings, cache_dir: Option<PathBuf>) -> Result<Self> {
+        self.patience.default_to(job.retry_timeout);
+        if job.memory.is_some() {
+            self.memory.get_or_insert(MemorySize::budget(job.memory));
+        }
+        let Some(dir) = cache_dir else { return Ok(self) };
+        let cache = job.cache_in(dir)?;
+        if let Some(group) = job.group.as_ref().filter(|_| self.group.is_none()) {
+            let options = group.options(cache.max_bytes);
+            options.owner_bytes(Some(cache.max_bytes)).context(|| GROUP_SIZE_VARIABLE)?;
+            self.group = Some(options);
+        }
+        self.cache = Some(if self.has_default_cache { cache.shared() } else { cache });
+        Ok(self)
+    }
+
+    /// Continues a mount. The [patience](ClientBuilder::patience) applies only after the first connection.
+    #[must_use]
+    pub fn taking_over(mut self, takeover: Takeover) -> Self {
+        self.takeover = Some(takeover);
+        self
+    }
+
+    /// Reports a lost write-back queue also if the disk of the cache has lost its dirty marker.
+    #[must_use]
+    pub fn mark_mirror(mut self, mirror: &'static dyn MarkMirror) -> Self {
+        self.mark_mirror = Some(mirror);
+        self
+    }
+
+    /// The files are the listing of one URL, and there are no storage nodes.
+    #[must_use]
+    pub fn for_bucket_listing(mut self) -> Self {
+        self.origins.is_bucket_listing = true;
+        self.without_filling()
     }
 }
 

@@ -6,13 +6,13 @@ use super::files::shared::SharedFile;
 use super::writing::pending_saves::is_within;
 use crate::RemotePath;
 use crate::error::{Context, IfFound, Result};
-use crate::meta::{Attr, FileKind};
 use crate::namespace::walk::{TreePages, TreeRoot};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 const LOOKUPS_AT_A_TIME: usize = 64;
 

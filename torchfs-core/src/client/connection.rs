@@ -3,22 +3,22 @@
 
 use super::files::reporter::repeat;
 use super::{Client, Inner};
-use crate::backoff::Backoff;
-use crate::blocking::blocking;
 use crate::content::FillPolicy;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::CacheGroupInfo;
 use crate::ids::{ClusterId, InodeId};
-use crate::meta::{MetaQuery, MetaStore};
-use crate::rpc::{
-    CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, Introduction, MetaClient, PeerInfo, PeerKind, cache_groups,
-};
-use crate::security::{ClientAccess, Role};
 use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::group::CacheGroupInfo;
+use torchfs_protocol::meta::{MetaQuery, MetaStore};
+use torchfs_protocol::rpc::{
+    CREDENTIALS_CHECK_INTERVAL, ClientCredentials, Endpoint, Introduction, MetaClient, PeerInfo, PeerKind, cache_groups,
+};
+use torchfs_protocol::security::{ClientAccess, Role};
 
 /// Time between two counts of unfinished writes.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +29,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The start of a client that continues a mount. The last one has outlasted outages, a revoked token and a failed disk, so
 /// none of these fails it.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Takeover {
     /// The cluster of the mount, once one of its servers has connected.
@@ -96,8 +95,9 @@ impl ClusterConnection {
     pub fn reporting_writes_of(mut self, client: Weak<Inner>) -> Self {
         self.tasks.push(report_unfinished_writes(client.clone(), self.meta.clone()));
         let bytes = move || client.upgrade().map_or([0; 2], |client| client.requests.storage_bytes());
-        self.tasks
-            .push(self.credentials.clone().keep_reporting(crate::meta::MetaSession::new(self.meta.clone()), bytes));
+        self.tasks.push(
+            self.credentials.clone().keep_reporting(torchfs_protocol::meta::MetaSession::new(self.meta.clone()), bytes),
+        );
         self
     }
 
@@ -120,15 +120,14 @@ pub(super) fn introduction(kind: Option<PeerKind>) -> Introduction {
     Introduction::new(PeerInfo::new(kind.unwrap_or_else(program)))
 }
 
+#[doc(hidden)]
 impl Client {
     /// The cluster; `None` unless the client is connected over the network.
-    #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.endpoint().ok()?.cluster()
     }
 
     /// Uses the credentials that the keyring has now. Otherwise a client notices new ones within some seconds.
-    #[doc(hidden)]
     pub async fn reload_credentials(&self) {
         let Some(credentials) = self.inner.connection.as_ref().map(|connection| connection.credentials.clone()) else {
             return;
@@ -140,7 +139,6 @@ impl Client {
 
     /// Connects once more, as a new process with the same settings would, and opens the `changed` files.
     /// Fails with the error that would keep that process waiting, or stop it from restoring their changes.
-    #[doc(hidden)]
     pub fn check_reconnect(&self, changed: Vec<InodeId>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(connection) = &self.inner.connection else { return Ok(()) };

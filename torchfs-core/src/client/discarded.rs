@@ -11,11 +11,11 @@ use super::writing::pending_saves::{DiscardedWrite, SaveTarget, is_within, shown
 use crate::RemotePath;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, XattrMode, XattrName};
 use crate::namespace::{plain, shown};
 use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_protocol::meta::{Attr, XattrMode, XattrName};
 
 /// It ends with the version of the format.
 const MARK_PREFIX: &str = "user.discarded.1.";

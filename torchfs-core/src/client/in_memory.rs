@@ -2,9 +2,9 @@
 
 use super::Client;
 use crate::error::Result;
-use crate::meta::memory::MemoryMeta;
-use crate::shard::memory::MemoryStores;
 use std::sync::Arc;
+use torchfs_protocol::meta::memory::MemoryMeta;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 impl Client {
     /// A client of a new, empty cluster inside this process, for tests and examples. It has six storage nodes and lasts

@@ -64,64 +64,58 @@ mod write_back;
 mod writing;
 
 pub use crate::namespace::{LockRelease, LockTable};
-#[doc(hidden)]
-pub use append_hold::AppendHold;
 pub use batch::{BatchPart, BatchReader};
 pub use builder::ClientBuilder;
 pub use bulk::retention::StripeRetention;
-#[doc(hidden)]
-pub use connection::Takeover;
 pub use files::async_io::{FileReader, FileWriter};
 pub use files::options::OpenOptions;
 pub use files::periodic::PeriodicCommits;
 pub use files::{File, OpenMode};
-#[doc(hidden)]
-pub use files::{copy::CopyRecord, witness::CommitWitness};
-#[doc(hidden)]
-pub use frozen::{DatasetView, FrozenDirectory, ViewRow};
 pub use lazy::FillReport;
 pub use orders::epochs::EpochOrder;
 pub(crate) use orders::finished::OrderOwner;
-#[doc(hidden)]
-pub use orders::indices::IndexOrder;
 pub(crate) use orders::indices::ListedEntry;
 pub use orders::pins::Pin;
 pub use orders::warm::{WarmOrder, Warming};
-#[doc(hidden)]
-pub use paths::removal::{Disposal, TreeRemoval};
 pub use paths::snapshot_digest::{DigestOptions, SnapshotDigest};
-#[doc(hidden)]
-pub use paths::snapshot_indexing::IndexBuild;
 pub use paths::snapshots::SnapshotOptions;
-#[doc(hidden)]
-pub use paths::sorted_walk::{SortedEntry, SortedStep, SortedWalk};
 pub use paths::tree::PatternScope;
-pub use paths::undelete::{RestoredFiles, UndeleteReport};
+pub use paths::undelete::RestoredFiles;
 pub use paths::versions::{ListedVersion, VersionDepth};
-#[doc(hidden)]
-pub use paths::{snapshot_digest::digest_record, snapshot_lineage::SnapshotLineage};
 pub use publishing::directory::StagedDirectory;
 pub(crate) use publishing::directory::split_staged;
 pub use publishing::options::{LinkHandling, PublishCondition, PublishOptions, ReceiptState};
-pub use reading::{BatchEntry, FileSnapshot, RangeStreamOptions};
-#[doc(hidden)]
-pub use records::entries::OrderPlace;
+pub use reading::{BatchEntry, FileSnapshot};
 pub use records::entries::{AnnouncedOrder, PathList};
 pub use records::{RecordOrder, RecordRange};
 pub use recover::Recovered;
 pub use recovery::entries::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
-#[doc(hidden)]
-pub use recovery::queue_mark::MarkMirror;
-#[doc(hidden)]
-pub use separation::SharedCopy;
-#[doc(hidden)]
-pub use tables::file_listing::DatasetListing;
-#[doc(hidden)]
-pub use takeover::{report_loss_offline, unsaved_since};
 pub use upload::{ExistingFile, Upload, UploadOptions, UploadWriter};
 pub use write_back::WriteBackStats;
+
+// For the front ends of this workspace.
 #[doc(hidden)]
-pub use write_back::{Job, QueueMarkGuard};
+pub use {
+    append_hold::AppendHold,
+    connection::Takeover,
+    files::copy::CopyRecord,
+    files::witness::CommitWitness,
+    frozen::{DatasetView, FrozenDirectory, ViewRow},
+    orders::indices::IndexOrder,
+    paths::removal::{Disposal, TreeRemoval},
+    paths::snapshot_digest::digest_record,
+    paths::snapshot_indexing::IndexBuild,
+    paths::snapshot_lineage::SnapshotLineage,
+    paths::sorted_walk::{SortedEntry, SortedStep, SortedWalk},
+    paths::undelete::UndeleteReport,
+    reading::RangeStreamOptions,
+    records::entries::OrderPlace,
+    recovery::queue_mark::MarkMirror,
+    separation::SharedCopy,
+    tables::file_listing::DatasetListing,
+    takeover::{report_loss_offline, unsaved_since},
+    write_back::{Job, QueueMarkGuard},
+};
 
 use crate::cache::{Cache, ReadBuffers};
 use crate::cache_group::CacheGroup;
@@ -129,11 +123,7 @@ use crate::content::RangeReader;
 use crate::error::Result;
 use crate::ids::InodeId;
 use crate::memory::MemoryBudget;
-use crate::meta::MetaSession;
 use crate::namespace::Namespace;
-use crate::observe::RequestCounters;
-use crate::patience::Patience;
-use crate::serial::SerialMutex;
 use crate::stripe::StripeIo;
 use connection::ClusterConnection;
 use files::credit::WriteCredits;
@@ -149,6 +139,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::DropGuard;
 use torchfs_protocol::home_runtime::HomeRuntime;
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::observe::RequestCounters;
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::serial::SerialMutex;
 use write_back::ChangeQueue;
 use writing::Writing;
 
@@ -200,6 +194,7 @@ pub struct Client {
 /// Operations by inode that concern open files or the cache, for mounts. Programs use the paths of [`Client`], which
 /// call them.
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub struct Vfs<'a> {
     client: &'a Client,
 }

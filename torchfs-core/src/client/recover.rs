@@ -9,16 +9,16 @@ use super::recovery::entries::UnsavedWrite;
 use super::recovery::record::{RangeLocation, RecoveryRecord, SavedRange};
 use super::{Client, File};
 use crate::AsPath;
-use crate::blocking::blocking;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, NewInode, NewKind};
 use crate::namespace::shown;
 use futures::TryStreamExt;
 use rangemap::RangeSet;
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Attr, NewInode, NewKind};
 
 /// Bytes of a stripe that are copied at a time.
 const COPY_BYTES: u64 = 4 * 1024 * 1024;
@@ -171,26 +171,6 @@ impl Client {
         file.commit().await
     }
 
-    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
-    #[doc(hidden)]
-    pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
-        self.check_cluster(lost).await?;
-        let mut paths = Vec::new();
-        for directory in lost.lost_in() {
-            paths.push(self.path_of(*directory, None).await.if_found()?);
-        }
-        Ok(paths)
-    }
-
-    /// A present path of the file of an unsaved write; `None` if it has no name that this client can find.
-    #[doc(hidden)]
-    pub async fn unsaved_path(&self, unsaved: &UnsavedWrite) -> Result<Option<Vec<u8>>> {
-        self.check_cluster(unsaved).await?;
-        let ino = self.present_inode(unsaved).await?;
-        let Some(directory) = self.namespace().file_directory(ino).await? else { return Ok(None) };
-        self.path_of(ino, Some(directory)).await.if_found()
-    }
-
     /// Only a directory knows its parent, so a file needs `known_parent`.
     async fn path_of(&self, mut ino: InodeId, mut known_parent: Option<InodeId>) -> Result<Vec<u8>> {
         let mut path = Vec::new();
@@ -274,6 +254,27 @@ impl Client {
                 Ok(())
             }
         }
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// The paths of the [directories of a lost queue](UnsavedWrite::lost_in); `None` for one that is gone.
+    pub async fn lost_paths(&self, lost: &UnsavedWrite) -> Result<Vec<Option<Vec<u8>>>> {
+        self.check_cluster(lost).await?;
+        let mut paths = Vec::new();
+        for directory in lost.lost_in() {
+            paths.push(self.path_of(*directory, None).await.if_found()?);
+        }
+        Ok(paths)
+    }
+
+    /// A present path of the file of an unsaved write; `None` if it has no name that this client can find.
+    pub async fn unsaved_path(&self, unsaved: &UnsavedWrite) -> Result<Option<Vec<u8>>> {
+        self.check_cluster(unsaved).await?;
+        let ino = self.present_inode(unsaved).await?;
+        let Some(directory) = self.namespace().file_directory(ino).await? else { return Ok(None) };
+        self.path_of(ino, Some(directory)).await.if_found()
     }
 }
 

@@ -6,12 +6,12 @@ use crate::cache_group::{CacheGroup, CacheGroupStats};
 use crate::content::OriginStats;
 use crate::error::Result;
 use crate::memory::MemoryBudget;
-use crate::meta::{FsStat, Health, Status};
-use crate::observe::RequestStats;
 use crate::policy::OrderName;
 use crate::policy::prefetch::Prefetch;
 use crate::traffic::TrafficStats;
 use tokio::time::Instant;
+use torchfs_protocol::meta::{FsStat, Health, Status};
+use torchfs_protocol::observe::RequestStats;
 
 impl Client {
     /// Counters of the cache; `None` without a cache.

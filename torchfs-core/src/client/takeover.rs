@@ -5,13 +5,12 @@ use super::recovery::entries::UnsavedWrite;
 use super::recovery::record::{RecoveryRecord, time_and_pid};
 use super::recovery::store::{own_entries, write_loss};
 use super::{File, Vfs};
-use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, InodeId, Version};
-use crate::meta::{DeferredOp, DelegationId, FeatureOp, Name, Timestamp};
 use std::path::Path;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{DeferredOp, DelegationId, FeatureOp, Name, Timestamp};
 
-#[doc(hidden)]
 impl Vfs<'_> {
     /// Makes metadata refuse the requests of the earlier processes, and ends their delegation. Files that they have
     /// failed to save `since` the mount began cannot be renamed.
@@ -48,13 +47,11 @@ impl Vfs<'_> {
 
 /// The entries of `torchfs recover` that the processes of a mount have made in their own cache directory. Blocks on the
 /// disk.
-#[doc(hidden)]
 pub fn unsaved_since(cache_dir: &Path, since: Timestamp) -> Result<Vec<UnsavedWrite>> {
     Ok(own_entries(cache_dir)?.into_iter().filter(|write| write.at() >= since).collect())
 }
 
 /// [`File::report_loss`] for a process that has not reached its cluster. Blocks on the disk.
-#[doc(hidden)]
 pub fn report_loss_offline(
     cache_dir: &Path,
     (cluster, ino): (ClusterId, InodeId),

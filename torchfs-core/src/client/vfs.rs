@@ -3,27 +3,26 @@
 use super::records::PrefetchedRecord;
 use super::recovery::store::RecoveryStore;
 use super::{Client, File, OpenMode, Vfs};
-use crate::blocking::blocking;
 use crate::cache::AnsweredRequest;
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
-use crate::meta::{
-    Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, MetaQuery, Name, NewInode, QueryReply, RenameMode,
-};
 use crate::namespace::staging_name;
 use crate::policy::{DataFile, OrderName};
 use futures::stream::BoxStream;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{
+    Attr, AttrChange, Content, DirEntry, FileKind, IfExists, MetaOp, MetaQuery, Name, NewInode, QueryReply, RenameMode,
+};
 
 /// Time limit for asking metadata whether a file still has a name. After a timeout its saved writes are kept.
 const NAME_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Vfs<'_> {
     /// The lazy files that have failed their checksum, as they are found. The caller must drop what it caches of them.
-    #[doc(hidden)]
     pub fn damaged_files(self) -> BoxStream<'static, InodeId> {
         self.client.content().origins().damaged().inodes()
     }
@@ -42,14 +41,12 @@ impl Vfs<'_> {
     }
 
     /// Like [`Client::open_inode`], but no `sync` reports the writes that its drop discards. The caller does that.
-    #[doc(hidden)]
     pub async fn open_inode(self, ino: InodeId) -> Result<File> {
         self.client.open_in_mode(ino, None).await
     }
 
     /// Opens a file for reading that a kernel has opened without a request. During an outage, it gets the version that
     /// was requested last, as an open file would have.
-    #[doc(hidden)]
     pub async fn reopen(self, ino: InodeId) -> Result<File> {
         let namespace = self.client.namespace();
         let remembered = || {
@@ -128,7 +125,6 @@ impl Vfs<'_> {
     }
 
     /// [`MetaSession::link`](crate::meta::MetaSession::link), for a file that may enter a scope.
-    #[doc(hidden)]
     pub async fn link(self, ino: InodeId, parent: InodeId, name: Name) -> Result<Attr> {
         self.client.separate_for(&[MetaOp::Link { ino, parent, name: name.clone() }]).await?;
         self.client.namespace().link(ino, parent, name).await
@@ -184,7 +180,6 @@ impl Vfs<'_> {
     }
 
     /// The unread whole files at some places of an order. They end with the epoch of the place before.
-    #[doc(hidden)]
     pub fn unread_files(self, order: Option<&OrderName>, places: Range<u64>) -> Vec<Option<DataFile>> {
         let inner = &self.client.inner;
         let in_memory = order.and_then(|name| inner.orders.records.unread_files(name, places.clone()));
@@ -192,7 +187,6 @@ impl Vfs<'_> {
     }
 
     /// Counts an announced file as opened and read. Its reader gets the pages that [`Vfs::with_content`] has provided.
-    #[doc(hidden)]
     pub fn count_as_read(self, file: DataFile) {
         let _entered = self.client.home().enter();
         let inner = &self.client.inner;

@@ -5,11 +5,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::keys::digests::{StoredDigests, etag};
 use crate::keys::headers::{METADATA_PREFIX, ObjectHeaders};
 use crate::keys::{below_staged, is_key_name};
-use crate::meta::{Attr, Timestamp};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, ObjectMeta, PutResult};
 use std::time::SystemTime;
+use torchfs_protocol::meta::{Attr, Timestamp};
 
 /// The end of the year 9999. A file can have any time, and `ObjectMeta` cannot.
 const SECONDS_MAX: i64 = 253_402_300_799;

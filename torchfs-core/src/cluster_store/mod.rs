@@ -13,7 +13,6 @@ use crate::keys::object::StoredObject;
 use crate::keys::walk::{KeyQuery, ListedKey, list_keys};
 use crate::keys::writes::{begin_guarded_upload, begin_upload, delete_file, key_options, publish, refuse_same_file};
 use crate::keys::{ATTEMPTS_MAX, below_staged, if_present, parents};
-use crate::meta::{Attr, FileKind, RenameMode};
 use async_trait::async_trait;
 use bytes::Bytes;
 use convert::{AtLocation, attributes_of, headers_of, meta_of, path_of, put_result};
@@ -27,6 +26,7 @@ use object_store::{
 };
 use std::fmt;
 use std::ops::Range;
+use torchfs_protocol::meta::{Attr, FileKind, RenameMode};
 
 type StoreResult<T> = object_store::Result<T>;
 

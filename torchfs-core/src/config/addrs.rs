@@ -2,7 +2,7 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::hinted;
-use crate::security::Keyring;
+use torchfs_protocol::security::Keyring;
 
 /// The metadata nodes to use: the [named ones](named_addrs), else those of the default cluster that `torchfs up` or
 /// `torchfs connect` has saved.

@@ -2,9 +2,9 @@
 
 use crate::cache::is_full_or_failed;
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
-use crate::private_dir::{self, make_private};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use torchfs_protocol::private_dir::{self, make_private};
 
 /// The magic numbers of statfs(2) for NFS, SMB, CIFS, Lustre, GPFS, Ceph, BeeGFS, PanFS, AFS, Weka and FUSE.
 const NETWORK_FILE_SYSTEMS: [u32; 11] = [
@@ -30,7 +30,6 @@ pub fn cache_dir(mountpoint: &Path) -> Result<PathBuf> {
 }
 
 /// Where the mount of a bucket has its names and its cache. Mounts that share a cache directory share none of that.
-#[doc(hidden)]
 pub fn bucket_dir(cache_dir: &Path, mountpoint: &Path) -> PathBuf {
     let name = directory_name(mountpoint);
     // A default cache directory has that name already.

@@ -3,11 +3,11 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::messages::hinted;
-use crate::rpc;
-use crate::security::{AuthorityFingerprint, ClusterContext, Encryption, Keyring, KnownCluster};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_protocol::rpc;
+use torchfs_protocol::security::{AuthorityFingerprint, ClusterContext, Encryption, Keyring, KnownCluster};
 
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 

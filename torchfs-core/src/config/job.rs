@@ -5,10 +5,10 @@ use super::units::{CacheSize, MemorySize, TimeSpan, address};
 use crate::cache::{CACHE_BYTES_DEFAULT, Cache, CacheBuilder, disk_bytes};
 use crate::cache_group::CacheGroupOptions;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::check_group_name;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
+use torchfs_protocol::group::check_group_name;
 
 /// Sets [`JobSettings::cache_dir`].
 pub const CACHE_DIR_VARIABLE: &str = "TORCHFS_CACHE_DIR";

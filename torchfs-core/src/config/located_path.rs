@@ -6,10 +6,10 @@ use super::mount_table::{MountedDirectory, mount_of, require_cluster};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::messages::hinted;
 use crate::remote_path::RemotePath;
-use crate::text::printable;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use torchfs_protocol::text::printable;
 
 /// A path in TorchFS, and the mount through which it was given.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -32,13 +32,15 @@ pub mod mount_table;
 pub mod units;
 mod unsaved_writes;
 
-pub use crate::security::Keyring;
 pub use addrs::{metadata_addrs, named_addrs};
-#[doc(hidden)]
-pub use cache_dir::bucket_dir;
 pub use cache_dir::{cache_dir, cache_root};
 pub use clusters::{answers, known_cluster, make_default};
 pub use located_path::{LocatedPath, locate, url_path};
 #[doc(inline)]
 pub use mount_table::{MountedDirectory, mount_of, mounted_directories};
+pub use torchfs_protocol::security::Keyring;
 pub use unsaved_writes::UnsavedWrites;
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use cache_dir::bucket_dir;

@@ -2,10 +2,10 @@
 
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::messages::hinted;
-use crate::text::printable;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+use torchfs_protocol::text::printable;
 
 /// File system type of TorchFS mounts.
 const TYPE: &str = "fuse.torchfs";

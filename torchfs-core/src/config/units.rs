@@ -1,11 +1,11 @@
 //! Sizes and times as people type them. Each has one parser, which all flags, variables and mount options use.
 
 use crate::memory::MemoryBudget;
-use crate::text::printable;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
+use torchfs_protocol::text::printable;
 
 /// The minimum size of a file on most disks.
 const BLOCK_BYTES: u64 = 4096;

@@ -3,10 +3,10 @@
 use super::cache_dir::{cache_root, chosen_cache_dirs};
 use crate::client::{DamagedRecord, UnsavedWrite, damaged_records, unsaved_writes};
 use crate::error::{IoContext, Result};
-use crate::private_dir;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use torchfs_protocol::private_dir;
 
 /// The unsaved writes in the cache directories of one or several mounts, as `torchfs recover` lists them.
 /// [`Client::recover`](crate::Client::recover) stores one.

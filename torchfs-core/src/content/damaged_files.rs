@@ -7,13 +7,13 @@ use crate::cache::DamageMarks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::messages::hinted;
-use crate::meta::{FeatureOp, OriginObject};
 use crate::namespace::Namespace;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
+use torchfs_protocol::meta::{FeatureOp, OriginObject};
 
 const RESTART_REMEDY: &str = "earlier reads may have returned damaged bytes; restart this mount, agent or job, \
      which then fetches the file again";

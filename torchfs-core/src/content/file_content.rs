@@ -4,11 +4,11 @@ use super::location::{FileRange, LazyFile, Location, ORIGIN_PART_BYTES, OriginPa
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Stripe};
-use crate::meta::{Attr, Content, ContentChange, DirEntry, Listing, Name, OriginObjectId};
 use crate::namespace::origin_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::meta::{Attr, Content, ContentChange, DirEntry, Listing, Name, OriginObjectId};
 
 /// A committed version of a file: its attributes, and where its bytes are.
 #[derive(Clone, Debug)]

@@ -2,12 +2,12 @@
 
 use super::file_content::FileContent;
 use crate::ids::InodeId;
-use crate::meta::Content;
-use crate::settings::FILE_BYTES_MAX;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::meta::Content;
+use torchfs_protocol::settings::FILE_BYTES_MAX;
 
 /// Files of each of the two generations.
 const FILES_MAX: usize = 1 << 20;

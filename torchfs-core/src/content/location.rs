@@ -1,14 +1,14 @@
 //! [`Location`]: where bytes of a file are. [`FileRange`] is a range of a file with its locations.
 
 use crate::ids::FileKey;
-use crate::integrity::FileHash;
 use crate::layout::{Profile, Stripe};
-use crate::meta::{OriginObject, OriginObjectId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::{OriginObject, OriginObjectId};
 
 /// Where some consecutive bytes of a file are. No match on it has a wildcard, so the compiler finds every place that a
 /// new kind concerns.

@@ -33,8 +33,6 @@ pub(crate) use coalescing::{RecordSite, STORED_GAP_BYTES_MAX};
 pub(crate) use file_content::Provenance;
 pub use file_content::{FileContent, ListedStripes};
 pub use location::FileRange;
-#[doc(hidden)]
-pub use location::ORIGIN_PART_BYTES;
 pub(crate) use location::{Location, OriginPart};
 #[cfg(feature = "client")]
 pub use origin_objects::origin_record;
@@ -42,4 +40,9 @@ pub(crate) use origin_objects::{Access, OriginSettings};
 pub use origin_parts::OriginStats;
 pub(crate) use origin_parts::{CopiedPart, FetchedParts, FillMessage, FillPolicy, OriginParts, UnstoredPart};
 pub use reader::RangeReader;
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use location::ORIGIN_PART_BYTES;
+
 pub(crate) use reader::StoredVersion;

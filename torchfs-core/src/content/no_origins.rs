@@ -1,10 +1,10 @@
 //! [`OriginObjects`] without the libraries for buckets: bytes that are only at an origin cannot be read.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::{MetaSession, OriginObject, OriginObjectId};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::ops::Range;
+use torchfs_protocol::meta::{MetaSession, OriginObject, OriginObjectId};
 
 /// There are no credentials to set.
 #[derive(Debug, Default)]

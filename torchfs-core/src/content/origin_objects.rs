@@ -6,8 +6,6 @@ use super::location::ORIGIN_PART_BYTES;
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::messages::hinted;
-use crate::meta::{MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord};
-use crate::text::shell_quoted;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
@@ -19,6 +17,8 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 pub(crate) use torchfs_objects::Access;
 use torchfs_objects::{LazySource, ObjectInfo, ObjectSource, ObjectUrl, PassRead, ReadPasses};
+use torchfs_protocol::meta::{MetaSession, OriginId, OriginObject, OriginObjectId, OriginRecord};
+use torchfs_protocol::text::shell_quoted;
 
 /// The record with which all clients reach the objects of a source. It has nothing about credentials, except that none
 /// are needed.

@@ -12,10 +12,7 @@ use crate::cache::DamageMarks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::publish::REVERTED_ATTRIBUTE;
-use crate::meta::{ContentChange, OriginObject, OriginObjectId, XattrName};
 use crate::namespace::Namespace;
-use crate::security::TokenId;
 use crate::stripe::StripeIo;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Shared, join_all};
@@ -29,6 +26,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use torchfs_protocol::meta::publish::REVERTED_ATTRIBUTE;
+use torchfs_protocol::meta::{ContentChange, OriginObject, OriginObjectId, XattrName};
+use torchfs_protocol::security::TokenId;
 
 /// A part counts as at least this much, which limits the number of pending parts.
 const PART_BYTES_MIN: u64 = 16 << 10;

@@ -5,12 +5,10 @@ use super::indexed::{IndexedExtents, is_plausible};
 use super::location::{FileRange, Location, stripe_range};
 use super::origin_parts::{OriginParts, PartContent};
 use super::origin_runs::OriginRun;
-use crate::buffer_pool;
 use crate::cache::ByteSource;
 use crate::cache_group::{GroupReader, ReadIntent};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::meta::{Attr, Content};
 use crate::namespace::Namespace;
 use crate::stripe::{StripeIo, StripeRead};
 use crate::traffic::TrafficStats;
@@ -22,6 +20,8 @@ use futures::{Stream, StreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::meta::{Attr, Content};
 
 /// Ranges that are read again at a time after their content has moved.
 const MOVED_RANGES_MAX: usize = 16;
@@ -59,18 +59,6 @@ impl RangeReader {
 
     pub(crate) fn namespace(&self) -> &Namespace {
         &self.namespace
-    }
-
-    /// A reader that bypasses the cache group, for bytes that are read to be written or checked.
-    #[doc(hidden)]
-    pub fn without_group(&self) -> RangeReader {
-        RangeReader { group: None, ..self.clone() }
-    }
-
-    /// A reader that tells the cache group that it copies whole files.
-    #[doc(hidden)]
-    pub fn for_stream(&self) -> RangeReader {
-        self.with_intent(ReadIntent::Stream)
     }
 
     pub(crate) fn with_intent(&self, intent: ReadIntent) -> RangeReader {
@@ -175,21 +163,6 @@ impl RangeReader {
     /// The bytes that a caller should keep requested, so that all sources are busy.
     pub fn window_bytes(&self) -> u64 {
         self.stripe_window_bytes().max(self.origins.window_bytes())
-    }
-
-    /// As [`RangeReader::window_bytes`], for storage nodes and cache nodes only.
-    #[doc(hidden)]
-    pub fn stripe_window_bytes(&self) -> u64 {
-        self.stripes.read_window_bytes().max(self.group.as_ref().map_or(0, |group| group.window_bytes()))
-    }
-
-    /// Makes the window count the storage nodes of a range at once. Call it before a task reads the range: otherwise the
-    /// window grows only when that task runs, and further nodes stay idle until the caller looks at it again.
-    #[doc(hidden)]
-    pub fn count_nodes(&self, range: &FileRange) {
-        if let (Some(stripe), None) = (range.stripe(), self.usable_group()) {
-            self.stripes.count_nodes(stripe);
-        }
     }
 
     /// The URL of the object that has the bytes of a file which are [only at an origin](FileContent::origin_bytes).
@@ -373,6 +346,32 @@ impl RangeReader {
                 self.fetch_each(ranges).boxed().collect().await
             }
         })
+    }
+}
+
+#[doc(hidden)]
+impl RangeReader {
+    /// A reader that bypasses the cache group, for bytes that are read to be written or checked.
+    pub fn without_group(&self) -> RangeReader {
+        RangeReader { group: None, ..self.clone() }
+    }
+
+    /// A reader that tells the cache group that it copies whole files.
+    pub fn for_stream(&self) -> RangeReader {
+        self.with_intent(ReadIntent::Stream)
+    }
+
+    /// As [`RangeReader::window_bytes`], for storage nodes and cache nodes only.
+    pub fn stripe_window_bytes(&self) -> u64 {
+        self.stripes.read_window_bytes().max(self.group.as_ref().map_or(0, |group| group.window_bytes()))
+    }
+
+    /// Makes the window count the storage nodes of a range at once. Call it before a task reads the range: otherwise the
+    /// window grows only when that task runs, and further nodes stay idle until the caller looks at it again.
+    pub fn count_nodes(&self, range: &FileRange) {
+        if let (Some(stripe), None) = (range.stripe(), self.usable_group()) {
+            self.stripes.count_nodes(stripe);
+        }
     }
 }
 

@@ -7,7 +7,6 @@ use super::loop_report::LoopReport;
 use super::named_orders::{NamedOrders, OrderEnd, Until};
 use super::order_text::{OrderRequest, parse_request};
 use crate::UserCredentials;
-use crate::blocking::blocking;
 use crate::cache::{EpochReads, with_caller};
 use crate::client::{AnnouncedOrder, Client, EpochOrder, RecordOrder};
 use crate::policy::OrderName;
@@ -20,6 +19,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use torchfs_protocol::blocking::blocking;
 
 /// Maximum number of epochs whose order is remembered.
 const EPOCHS_MAX: usize = 64;
@@ -200,7 +200,6 @@ impl ScheduleFile {
     }
 
     /// Makes the orders of a name, which `announce` adds to, those of an input.
-    #[doc(hidden)]
     pub async fn announce_without_text(
         &self,
         client: &Client,

@@ -5,14 +5,14 @@ use crate::cache::{CacheDiskStats, CacheStats, EpochRow, EpochStats};
 use crate::cache_group::CacheGroupStats;
 use crate::client::{Client, Outage, WriteBackStats};
 use crate::content::OriginStats;
-use crate::latency::LatencyStats;
 use crate::memory::MemoryStats;
-use crate::observe::RequestStats;
-use crate::serial::serial_times;
 use crate::traffic::TrafficStats;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use torchfs_protocol::latency::LatencyStats;
+use torchfs_protocol::observe::RequestStats;
+use torchfs_protocol::serial::serial_times;
 
 /// Counters since the mount's server began. The JSON may get new fields, but no field changes its meaning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

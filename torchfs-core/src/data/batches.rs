@@ -5,7 +5,6 @@ use super::sample::Sample;
 use super::sample_order::{BatchOptions, PlannedBatches, SampleOrder};
 use super::sample_set::SampleSet;
 use super::state::SamplerState;
-use crate::blocking::spawn_blocking;
 use crate::client::OrderPlace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::policy::OrderName;
@@ -21,6 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use torchfs_protocol::blocking::spawn_blocking;
 
 /// The first batch waits for the first part.
 const FIRST_PART_SAMPLES: usize = if cfg!(test) { 16 } else { 1 << 13 };
@@ -145,7 +145,7 @@ async fn read_batch(data: SampleSet, part: Arc<AnnouncedPart>, number: usize, op
         spawn_blocking(move || client.begin_epoch(&part.name, part.batches.start.state.epoch())).await.ok();
     }
     // Prefetched batches never wait, and the next fetches may need this thread.
-    crate::blocking::yield_now().await;
+    torchfs_protocol::blocking::yield_now().await;
 
     let indices = batches.batch(number);
     let mut samples = Vec::with_capacity(indices.len());

@@ -1,11 +1,11 @@
 //! [`ListedRows`]: whole files, as positions in a listing. The names stay as they were listed, and the content is current.
 
-use crate::blocking::blocking;
 use crate::client::{BatchEntry, BatchReader, Client, DatasetListing, ViewRow};
 use crate::error::Result;
-use crate::meta::FROZEN_VERSION;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 #[derive(Debug)]
 pub(super) struct ListedRows {

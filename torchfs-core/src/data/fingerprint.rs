@@ -9,11 +9,11 @@ use super::rows::SampleRows;
 use super::sample_set::SampleTable;
 use crate::client::{Client, RecordRange};
 use crate::error::{Context, Result};
-use crate::meta::FROZEN_VERSION;
 use crate::remote_path::RemotePath;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 /// The id of a snapshot stands for its names, so a fingerprint has only about so many of them.
 const PROBED_ROWS: usize = 64;
@@ -56,7 +56,7 @@ impl DataSummary {
             }
             hasher.update(&text);
             earlier_hasher.update(&earlier_text);
-            crate::blocking::yield_now().await;
+            torchfs_protocol::blocking::yield_now().await;
         }
         for &end in table.ends.iter().flatten() {
             hasher.update(&(end as u64).to_le_bytes());

@@ -3,11 +3,11 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, DirEntry, FileKind};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind};
 
 /// Concurrent metadata requests.
 const LINKS_AT_A_TIME: usize = 32;

@@ -5,9 +5,9 @@ use super::invalid;
 use super::rows::SampleRows;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::FROZEN_VERSION;
 use crate::remote_path::RemotePath;
 use std::collections::BTreeMap;
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 /// Most directories with `@` that are examined. Live data may have one for each mail address.
 const CANDIDATES_MAX: usize = 256;

@@ -68,15 +68,9 @@ mod token_layout;
 mod trees;
 mod windows;
 
-#[doc(hidden)]
-pub use crate::client::OrderPlace;
 #[doc(no_inline)]
 pub use crate::client::RecordRange;
 pub use batches::{Batch, Batches, SampleFailure};
-#[doc(hidden)]
-pub use record_files::{RecordFile, RecordFiles};
-#[doc(hidden)]
-pub use records::RecordRows;
 pub use sample::{Sample, SampleInfo};
 pub use sample_order::{BatchOptions, SampleOrder};
 pub use sample_set::SampleSet;
@@ -84,8 +78,15 @@ pub use sampler::{Remainder, Sampler};
 pub use source::Source;
 pub use state::SamplerState;
 pub use token_layout::TokenLayout;
+
+// For the front ends of this workspace.
 #[doc(hidden)]
-pub use trees::stays_in_index;
+pub use {
+    crate::client::OrderPlace,
+    record_files::{RecordFile, RecordFiles},
+    records::RecordRows,
+    trees::stays_in_index,
+};
 
 use crate::error::{Error, ErrorKind};
 

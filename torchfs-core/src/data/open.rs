@@ -15,13 +15,13 @@ use super::source::{ScanProgress, Source, SourceRows};
 use super::split_directories::refuse_split_directories;
 use super::token_layout::TokenLayout;
 use super::trees::{no_samples, open_paths, open_tree};
-use crate::blocking::blocking;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::plain;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{Selection, SelectionKind};
 use futures::future::BoxFuture;
+use torchfs_protocol::blocking::blocking;
 
 impl Client {
     /// Finds the samples of a dataset: see [`data`](crate::data). It lists a directory once, or uses the index of its

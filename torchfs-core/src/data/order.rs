@@ -2,10 +2,10 @@
 
 use super::rows::LocatedRows;
 use super::sample_set::SampleSet;
-use crate::blocking::blocking;
 use crate::client::{AnnouncedOrder, ListedEntry, OrderPlace};
 use crate::error::Result;
 use futures::future::BoxFuture;
+use torchfs_protocol::blocking::blocking;
 
 #[doc(hidden)]
 impl SampleSet {

@@ -25,7 +25,7 @@ pub(super) async fn choice_advice(client: &Client, root: &RemotePath, files: &[R
         for row in tree.rows.describe(client, &Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME))).await? {
             patterns.retain(|pattern| wanted.contains(&row.name[..]) || !pattern.matches(&row.name));
         }
-        crate::blocking::yield_now().await;
+        torchfs_protocol::blocking::yield_now().await;
     }
     Ok(match patterns.first() {
         Some(pattern) => format!("a list in braces, or with a pattern such as {}", root.join(pattern.text.as_bytes())),

@@ -4,12 +4,12 @@ use super::invalid;
 use crate::client::{BatchEntry, BatchReader, Client, DatasetListing, PathList, RecordRange};
 use crate::error::Result;
 use crate::ids::FileKey;
-use crate::integrity::FileHash;
-use crate::meta::FileKind;
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::sync::OnceCell;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::FileKind;
 
 /// Concurrent metadata requests.
 pub(super) const LOOKUPS_AT_A_TIME: usize = 32;

@@ -3,16 +3,16 @@
 use crate::client::{Client, DatasetView};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::Timestamp;
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::Selection;
 use std::sync::Arc;
+use torchfs_protocol::meta::Timestamp;
 
 /// Finding them reads no content. So the agent does it for each rank, and shares the scan among those with equal files.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct RecordFiles {
+    /// The files that have the records.
     pub files: Vec<RecordFile>,
     /// As [`SampleSet::skipped`](super::SampleSet::skipped).
     pub skipped: Vec<RemotePath>,
@@ -21,10 +21,12 @@ pub struct RecordFiles {
     pub(super) views: Vec<RecordView>,
 }
 
-#[doc(hidden)]
+/// A file that has records.
 #[derive(Clone, Debug)]
 pub struct RecordFile {
+    /// Its path.
     pub path: RemotePath,
+    /// The version that is read.
     pub version: DataFile,
     /// An index does not have it.
     pub mtime: Option<Timestamp>,

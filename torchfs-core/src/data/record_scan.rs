@@ -8,11 +8,11 @@ use crate::client::{Client, PathList};
 use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::snapshot_index::{Selection, SelectionKind, TextLine, is_of_macos};
-use crate::text::printable;
 use futures::TryStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::sync::CancellationToken;
+use torchfs_protocol::text::printable;
 
 /// Each machine of a job scans, so it fetches only the headers of larger members.
 const SKIPPED_BYTES_MIN: u64 = 32 << 10;

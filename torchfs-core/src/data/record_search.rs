@@ -12,7 +12,6 @@ use super::trees::{ALL_FILES, ROWS_AT_A_TIME, has_plain_index, is_hidden, no_sam
 use crate::client::{Client, FrozenDirectory};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::meta::{FROZEN_VERSION, FileKind};
 use crate::namespace::glob::{PatternUse, unless_missing};
 use crate::namespace::{NamePattern, has_source_syntax, plain};
 use crate::policy::DataFile;
@@ -23,6 +22,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use rustc_hash::FxHashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use torchfs_protocol::meta::{FROZEN_VERSION, FileKind};
 
 /// The ends of the names of compressed tar archives.
 const COMPRESSED_SUFFIXES: [&str; 6] = [".tgz", ".tar.gz", ".tar.zst", ".tar.xz", ".tar.bz2", ".tar.lz4"];
@@ -320,7 +320,7 @@ impl FileSearch<'_> {
         while !rows.is_empty() {
             let some = tree.rows.describe(self.client, &Vec::from_iter(rows.by_ref().take(ROWS_AT_A_TIME))).await?;
             paths.extend(some.iter().filter(|row| is_chosen(&row.name)).map(|row| root.join(&row.name)));
-            crate::blocking::yield_now().await;
+            torchfs_protocol::blocking::yield_now().await;
         }
         paths.sort();
         Ok(paths)

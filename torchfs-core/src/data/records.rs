@@ -27,7 +27,7 @@ const SMALL_FILES_BYTES_MAX: u64 = 32 << 20;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-#[doc(hidden)]
+/// The records of some files, numbered through all of them.
 #[derive(Debug)]
 pub struct RecordRows {
     pub(super) files: RangeFiles,

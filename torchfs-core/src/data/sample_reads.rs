@@ -22,7 +22,7 @@ impl SampleSet {
             let mut described = Vec::with_capacity(indices.len());
             for some in indices.chunks(DESCRIBED_AT_A_TIME) {
                 described.extend(self.describe_some(some).await?);
-                crate::blocking::yield_now().await;
+                torchfs_protocol::blocking::yield_now().await;
             }
             Ok(described)
         })

@@ -145,24 +145,25 @@ impl Source {
         Source { keeps_last: true, ..self }
     }
 
-    /// The records of files that are found already.
-    #[doc(hidden)]
-    pub fn records(files: RecordFiles) -> Source {
-        Source::of(SourceRows::Records(files)).without_identity()
-    }
-
-    /// For the agent, whose peers have their own samplers.
-    #[doc(hidden)]
-    pub fn without_identity(self) -> Source {
-        Source { needs_identity: false, ..self }
-    }
-
     fn below(path: &[u8], of: SelectionKind) -> Source {
         Source::of(SourceRows::Below(RemotePath::new(path), of))
     }
 
     fn of(rows: SourceRows) -> Source {
         Source { rows, suffixes: None, ends: None, progress: None, needs_identity: true, keeps_last: false }
+    }
+}
+
+#[doc(hidden)]
+impl Source {
+    /// The records of files that are found already.
+    pub fn records(files: RecordFiles) -> Source {
+        Source::of(SourceRows::Records(files)).without_identity()
+    }
+
+    /// For the agent, whose peers have their own samplers.
+    pub fn without_identity(self) -> Source {
+        Source { needs_identity: false, ..self }
     }
 }
 

@@ -5,17 +5,17 @@ use super::invalid;
 use super::links::LinkedTree;
 use super::rows::{IndexedRows, SampleRows};
 use super::sample_set::SampleTable;
-use crate::blocking::blocking;
 use crate::client::{Client, FrozenDirectory, PathList};
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::FileKind;
-use crate::meta::publish::is_staging_name;
 use crate::namespace::{TreeRoot, plain, shown};
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{RowGroup, Selection, SelectionKind, is_of_macos};
-use crate::text::printable;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::FileKind;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::text::printable;
 
 /// A dataset with fewer files gets their names at once. Its cache then knows whole epochs.
 pub(super) const INDEXED_FILES_MIN: u32 = if cfg!(test) { 100 } else { 100_000 };
@@ -121,7 +121,6 @@ pub(super) fn has_plain_index(directory: &FrozenDirectory) -> bool {
 }
 
 /// Whether a dataset of so many files and bytes is read by its index, without a listing.
-#[doc(hidden)]
 pub fn stays_in_index(count: u32, bytes: u64) -> bool {
     count >= INDEXED_FILES_MIN && (bytes <= u64::from(count) * INDEXED_MEAN_BYTES_MAX || count > LISTED_FILES_MAX)
 }

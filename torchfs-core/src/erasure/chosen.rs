@@ -3,11 +3,11 @@
 use super::{ErasureCode, code};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::Profile;
-use crate::settings::BLOCK_BYTES;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 type SharedCode = Arc<dyn ErasureCode>;
 

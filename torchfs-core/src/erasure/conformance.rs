@@ -2,7 +2,7 @@
 
 use super::ErasureCode;
 use crate::error::ErrorKind;
-use crate::settings::BLOCK_BYTES;
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 /// Runs the [`suite`], and checks that the code gives the bytes of its profile's stored codec, as a client requires.
 ///

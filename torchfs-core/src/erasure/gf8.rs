@@ -144,7 +144,7 @@ impl ErasureCode for Gf8 {
 /// An empty buffer for a restored shard. The codes alone have no pool.
 fn shard_buffer(len: usize) -> Vec<u8> {
     #[cfg(feature = "cache")]
-    let allocate = crate::buffer_pool::take;
+    let allocate = torchfs_protocol::buffer_pool::take;
     #[cfg(not(feature = "cache"))]
     let allocate = Vec::with_capacity;
     allocate(len)

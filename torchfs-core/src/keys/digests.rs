@@ -1,10 +1,10 @@
 //! [`StoredDigests`]: the ETag and the checksum of an object.
 //!
-//! They are a [digest attribute](crate::meta::publish::DIGEST_ATTRIBUTE_PREFIX), so they never describe other bytes.
+//! They are a [digest attribute](torchfs_protocol::meta::publish::DIGEST_ATTRIBUTE_PREFIX), so they never describe other bytes.
 
-use crate::meta::{Attr, XattrName};
 use crate::{Client, FileKey, InodeId, Result};
 use std::collections::HashMap;
+use torchfs_protocol::meta::{Attr, XattrName};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub const DIGESTS_ATTRIBUTE: &str = "user.torchfs.content.digest.s3";

@@ -10,10 +10,10 @@ use super::digests::{DIGESTS_ATTRIBUTE, ObjectAttribute, StoredDigests};
 use super::headers::HEADERS_ATTRIBUTE;
 use super::object::read_attribute;
 use super::{ATTEMPTS_MAX, if_present, is_key_name, parents};
-use crate::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
 use crate::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
+use torchfs_protocol::meta::{Attr, FileKind, MetaOp, XattrMode, XattrName};
 
 /// The extended attribute of a directory that an S3 put has made on its way.
 const IMPLICIT_ATTRIBUTE: &str = "user.s3.implicit";

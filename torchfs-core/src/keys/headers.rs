@@ -3,10 +3,10 @@
 //! It is published with the content, and the next commit drops it. An object that has only the type
 //! of its extension needs no attribute. docs/internals/on-disk-format.md has the format.
 
-use crate::meta::{Attr, XattrName};
 use crate::{Error, ErrorKind, Result};
 use http::HeaderMap;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue};
+use torchfs_protocol::meta::{Attr, XattrName};
 
 pub const HEADERS_ATTRIBUTE: &str = "user.s3";
 

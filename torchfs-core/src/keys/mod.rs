@@ -10,8 +10,8 @@ pub mod writes;
 
 use crate::client::split_staged;
 use crate::error::{ErrorKind, Result};
-use crate::meta::publish::is_staging_name;
-use crate::settings::NAME_BYTES_MAX;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::settings::NAME_BYTES_MAX;
 
 /// How often a call begins again while other clients change its file or remove its directories.
 pub const ATTEMPTS_MAX: usize = 16;

@@ -3,9 +3,9 @@
 use super::digests::{DIGESTS_ATTRIBUTE, StoredDigests, etag};
 use super::headers::{HEADERS_ATTRIBUTE, ObjectHeaders};
 use super::if_present;
-use crate::meta::{Attr, FileKind, XattrName};
 use crate::{Client, Result};
 use futures::future::BoxFuture;
+use torchfs_protocol::meta::{Attr, FileKind, XattrName};
 
 pub struct StoredObject {
     /// A directory has the size zero here.

@@ -7,10 +7,10 @@ use super::digests::{DIGESTS_ATTRIBUTE, StoredDigests};
 use super::directories::{find_emptied, keyless_tree, linked_file};
 use super::{if_present, is_key_name};
 use crate::client::{SortedStep, SortedWalk};
-use crate::meta::{Attr, FileKind};
 use crate::namespace::TreeRoot;
 use crate::{Client, Result};
 use futures::future::{BoxFuture, try_join_all};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// No UTF-8 has this byte. So a text with it at the end sorts after all keys that begin with the text.
 const AFTER_ALL: u8 = 0xff;

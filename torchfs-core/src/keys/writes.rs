@@ -3,9 +3,9 @@
 use super::directories::{make_parents, prune, unreachable_key};
 use super::{ATTEMPTS_MAX, if_present, parents};
 use crate::client::split_staged;
-use crate::meta::Attr;
 use crate::{Client, Error, ErrorKind, LinkHandling, PublishCondition, PublishOptions, Result, Upload, UploadOptions};
 use futures::future::BoxFuture;
+use torchfs_protocol::meta::Attr;
 
 /// They permit missing directories, and change no other key than the given one.
 pub fn key_options(options: UploadOptions) -> UploadOptions {

@@ -55,14 +55,13 @@ pub struct MemoryStats {
 }
 
 /// What gets a part of a [`MemoryBudget`].
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemoryUse {
     /// Code, stacks, connections to nodes, buffers of FUSE.
     Program,
     /// Freed memory that the allocator keeps.
     Allocator,
-    /// Unused buffers of the [pool](crate::buffer_pool).
+    /// Unused buffers of the [pool](torchfs_protocol::buffer_pool).
     ReceiveBuffers,
     /// Cached answers of metadata. Listed files get as much again, and known names an eighth.
     Metadata,
@@ -200,47 +199,11 @@ impl MemoryBudget {
         Some(MemoryStats { budget_bytes: self.bytes?, source, limit_bytes: self.limit.map(|limit| limit.bytes) })
     }
 
-    /// The same budget, of which the pools of an agent get parts.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_agent(self) -> Self {
-        MemoryBudget { is_agent: true, ..self }
-    }
-
-    /// The same budget, of which the bodies of an S3 gateway get a part.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_gateway(self) -> Self {
-        MemoryBudget { is_gateway: true, ..self }
-    }
-
     /// The same budget, of which a cache node gets parts for the shards that it owns. Its smallest caps exceed the
     /// smallest budget:
     /// they take 313 MiB, and 327 MiB in an agent.
     pub(crate) fn for_cache_node(self) -> Self {
         MemoryBudget { is_cache_node: true, ..self }
-    }
-
-    /// The cap of a use. All caps lie at the same point between their smallest and largest size.
-    #[doc(hidden)]
-    pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
-        let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
-        let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
-        let quarter = bytes.saturating_sub(most) / 4;
-        let for_link = if self.bytes.is_some() { (quarter / 3).min(LINK_SURPLUS_BYTES_MAX) } else { 0 };
-        let surplus = match purpose {
-            MemoryUse::ReceiveBuffers | MemoryUse::AgentAnswers => for_link,
-            MemoryUse::AgentSockets => quarter - 2 * for_link,
-            MemoryUse::AgentSamples => quarter * 3,
-            _ => 0,
-        };
-        min * MIB + (max - min) * bytes.min(most).saturating_sub(least) / ((most - least) / MIB) + surplus
-    }
-
-    /// Whether the caps are below their largest size.
-    #[doc(hidden)]
-    pub fn is_tight(self) -> bool {
-        self.bytes.is_some_and(|bytes| bytes < self.sums().1)
     }
 
     fn rows(self) -> impl Iterator<Item = &'static ShareRow> {
@@ -260,6 +223,41 @@ impl MemoryBudget {
         };
         let (least, growth) = self.rows().fold((0, 0), add);
         (least.div_ceil(100) * MIB, (least.div_ceil(100) + growth.div_ceil(100)) * MIB)
+    }
+}
+
+#[doc(hidden)]
+impl MemoryBudget {
+    /// The same budget, of which the pools of an agent get parts.
+    #[must_use]
+    pub fn for_agent(self) -> Self {
+        MemoryBudget { is_agent: true, ..self }
+    }
+
+    /// The same budget, of which the bodies of an S3 gateway get a part.
+    #[must_use]
+    pub fn for_gateway(self) -> Self {
+        MemoryBudget { is_gateway: true, ..self }
+    }
+
+    /// The cap of a use. All caps lie at the same point between their smallest and largest size.
+    pub fn share_bytes(self, purpose: MemoryUse) -> u64 {
+        let Some(&(_, min, max, _)) = self.rows().find(|row| row.0 == purpose) else { return 0 };
+        let (bytes, (least, most)) = (self.bytes.unwrap_or(u64::MAX), self.sums());
+        let quarter = bytes.saturating_sub(most) / 4;
+        let for_link = if self.bytes.is_some() { (quarter / 3).min(LINK_SURPLUS_BYTES_MAX) } else { 0 };
+        let surplus = match purpose {
+            MemoryUse::ReceiveBuffers | MemoryUse::AgentAnswers => for_link,
+            MemoryUse::AgentSockets => quarter - 2 * for_link,
+            MemoryUse::AgentSamples => quarter * 3,
+            _ => 0,
+        };
+        min * MIB + (max - min) * bytes.min(most).saturating_sub(least) / ((most - least) / MIB) + surplus
+    }
+
+    /// Whether the caps are below their largest size.
+    pub fn is_tight(self) -> bool {
+        self.bytes.is_some_and(|bytes| bytes < self.sums().1)
     }
 }
 
@@ -289,7 +287,9 @@ mod tests {
             for budget in both(bytes).map(MemoryBudget::for_cache_node) {
                 let sum: u64 = budget.rows().map(|row| budget.share_bytes(row.0) * row.3 / 100).sum();
                 assert!(sum <= bytes.max(if budget.is_agent { 327 * MIB } else { 313 * MIB }), "{budget:?}: {sum}");
-                assert!(budget.share_bytes(MemoryUse::GroupFetches) >= crate::settings::SHARD_BYTES_MAX as u64);
+                assert!(
+                    budget.share_bytes(MemoryUse::GroupFetches) >= torchfs_protocol::settings::SHARD_BYTES_MAX as u64
+                );
             }
         }
     }

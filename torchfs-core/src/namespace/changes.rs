@@ -3,10 +3,10 @@
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, AttrChange, IfExists, MetaOp, Name, NewInode, OpReply, RenameMode, SessionLayer};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
+use torchfs_protocol::meta::{Attr, AttrChange, IfExists, MetaOp, Name, NewInode, OpReply, RenameMode, SessionLayer};
 
 /// Accepts changes before metadata has them.
 #[async_trait]

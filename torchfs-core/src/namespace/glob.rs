@@ -8,12 +8,12 @@ use super::walk::TreeRoot;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::{count_text, hinted, size_text};
-use crate::meta::{Attr, FileKind, Name};
 use crate::remote_path::RemotePath;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use torchfs_protocol::meta::{Attr, FileKind, Name};
 
 /// Maximum number of matches, for bounded memory. A shell accepts fewer.
 const MATCHES_MAX: usize = 100_000;

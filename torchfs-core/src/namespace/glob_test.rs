@@ -3,13 +3,13 @@
 use crate::client::{Client, PatternScope};
 use crate::data::Source;
 use crate::error::ErrorKind;
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{MetaQuery, MetaStore, QueryReply};
 use crate::remote_path::RemotePath;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{MetaQuery, MetaStore, QueryReply};
 
 #[derive(serde::Deserialize)]
 struct PatternVectors {
@@ -86,10 +86,10 @@ impl MetaHooks for ListingCounter {
 async fn braces_match_what_their_alternatives_match_and_share_their_listings() {
     let listings = Arc::new(AtomicUsize::new(0));
     let meta = HookedMeta::new(Arc::new(ListingCounter(
-        Arc::new(crate::meta::memory::MemoryMeta::with_nodes(6)),
+        Arc::new(torchfs_protocol::meta::memory::MemoryMeta::with_nodes(6)),
         listings.clone(),
     )));
-    let stores = Arc::new(crate::shard::memory::MemoryStores::with_nodes(6));
+    let stores = Arc::new(torchfs_protocol::shard::memory::MemoryStores::with_nodes(6));
     let client = Client::builder().build_with(meta, stores).await.unwrap();
     let mut random = StdRng::seed_from_u64(1);
     for _ in 0..300 {

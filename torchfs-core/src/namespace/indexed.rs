@@ -3,11 +3,11 @@
 use super::Namespace;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{Attr, Content, MetaSession, Name};
-use crate::security::TokenId;
 use parking_lot::RwLock;
 use std::fmt::Debug;
 use std::sync::Weak;
+use torchfs_protocol::meta::{Attr, Content, MetaSession, Name};
+use torchfs_protocol::security::TokenId;
 
 /// Some files and directories of a snapshot. Metadata answers for all others.
 pub(crate) trait IndexedNames: Debug + Send + Sync {
@@ -23,6 +23,7 @@ pub(crate) trait IndexedNames: Debug + Send + Sync {
 
 pub(super) type IndexedTrees = RwLock<Vec<Weak<dyn IndexedNames>>>;
 
+#[doc(hidden)]
 impl Namespace {
     /// Uses these names while they exist.
     pub(crate) fn add_indexed(&self, names: Weak<dyn IndexedNames>) {
@@ -42,7 +43,6 @@ impl Namespace {
     }
 
     /// As [`MetaSession::lookup`].
-    #[doc(hidden)]
     pub async fn lookup(&self, parent: InodeId, name: Name) -> Result<Attr> {
         self.lookup_in(self, parent, name).await
     }
@@ -55,7 +55,6 @@ impl Namespace {
     }
 
     /// As [`MetaSession::attr`].
-    #[doc(hidden)]
     pub async fn attr(&self, ino: InodeId) -> Result<Attr> {
         if let Some(attr) = self.ask_indexes(|tree| tree.attr(ino)).await {
             return Ok(attr);

@@ -3,9 +3,9 @@
 use super::Namespace;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{DirEntry, Listing, Name};
-use crate::settings::LIST_ENTRIES_MAX;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use torchfs_protocol::meta::{DirEntry, Listing, Name};
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
 /// The pages of a directory, in the order of names. Entries that are created or removed meanwhile may be missing or
 /// included.

@@ -7,11 +7,8 @@ mod witness;
 
 pub use witness::{LockEntry, LockWitness};
 
-use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::{Attr, FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner, MetaSession};
-use crate::settings::META_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::pin;
@@ -21,6 +18,9 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::{Attr, FileLock, FileLocks, LOCK_END_MAX, LockAction, LockMode, LockOwner, MetaSession};
+use torchfs_protocol::settings::META_DEADLINE;
 
 /// A request that waits is repeated after this time, in case the client is not told that the lock is free.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

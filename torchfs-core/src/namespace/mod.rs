@@ -22,43 +22,43 @@ mod watch;
 mod xattrs;
 
 pub(crate) use changes::ChangeAcceptor;
-#[doc(hidden)]
-pub use frozen::refuse_frozen;
 pub(crate) use indexed::IndexedNames;
 pub use listing::DirectoryPages;
 pub(crate) use locks::FILE_HANDLE;
-#[doc(hidden)]
-pub use locks::{LockEntry, LockWitness};
 pub use locks::{LockRelease, LockTable};
 pub(crate) use paths::{plain, shown};
 pub(crate) use pattern::NamePattern;
-#[doc(hidden)]
-pub use pattern::{has_source_syntax, has_wildcards, may_be_pattern};
-#[doc(hidden)]
-pub use publication::as_publication;
 pub(crate) use publication::staging_name;
 pub(crate) use usage::origin_bytes;
 pub use usage::{TreeUsage, UsageCounter};
 pub use walk::WalkEntry;
-#[doc(hidden)]
-pub use walk::{TreePage, TreePages, TreeRoot, warn_of_unfinished};
 pub use watch::ChangeSubscription;
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use {
+    frozen::refuse_frozen,
+    locks::{LockEntry, LockWitness},
+    pattern::{has_source_syntax, has_wildcards, may_be_pattern},
+    publication::as_publication,
+    walk::{TreePage, TreePages, TreeRoot, warn_of_unfinished},
+};
 
 use crate::error::Result;
 use crate::ids::{ClientId, ClusterId};
-use crate::meta::{ClientIdentity, MetaSession, MetaStore};
-use crate::patience::Patience;
-use crate::settings::META_DEADLINE;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio_util::sync::DropGuard;
+use torchfs_protocol::meta::{ClientIdentity, MetaSession, MetaStore};
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::settings::META_DEADLINE;
 use watch::Watcher;
 
 /// The names, attributes and locks of a cluster, by inode. Cheap to clone.
 ///
 /// Its queries and changes are those of its [`MetaSession`], such as [`lookup`](MetaSession::lookup) and
-/// [`rename`](MetaSession::rename). Each returns the errors of its [query](crate::meta::MetaQuery) or
-/// [operation](crate::meta::MetaOp).
+/// [`rename`](MetaSession::rename). Each returns the errors of its [query](torchfs_protocol::meta::MetaQuery) or
+/// [operation](torchfs_protocol::meta::MetaOp).
 ///
 /// ```
 /// use futures::TryStreamExt;

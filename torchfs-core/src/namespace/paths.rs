@@ -4,11 +4,11 @@ use super::Namespace;
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, MetaSession, Name, Resolved};
 use crate::remote_path::without_scheme;
-use crate::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 use futures::future::BoxFuture;
 use std::borrow::Cow;
+use torchfs_protocol::meta::{Attr, FileKind, MetaSession, Name, Resolved};
+use torchfs_protocol::settings::{LINKS_FOLLOWED_MAX, PATH_BYTES_MAX};
 
 /// What happens to a symbolic link at the end of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Namespace {
     }
 }
 
-/// Gives the result of [`MetaQuery::Resolve`](crate::meta::MetaQuery::Resolve) with one lookup for each name.
+/// Gives the result of [`MetaQuery::Resolve`](torchfs_protocol::meta::MetaQuery::Resolve) with one lookup for each name.
 fn resolve_names<'a>(
     (namespace, session): (&'a Namespace, &'a MetaSession),
     path: &'a [u8],

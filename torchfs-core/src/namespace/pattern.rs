@@ -11,13 +11,11 @@ pub fn has_wildcards(path: &[u8]) -> bool {
 }
 
 /// Whether a path that is read may stand for others.
-#[doc(hidden)]
 pub fn may_be_pattern(path: &[u8]) -> bool {
     has_wildcards(path) || has_braces(path)
 }
 
 /// Whether a path has `**/` or braces, which only paths that are read take.
-#[doc(hidden)]
 pub fn has_source_syntax(path: &[u8]) -> bool {
     path.windows(4).any(|part| part == b"/**/") || has_braces(path)
 }

@@ -2,11 +2,13 @@
 
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::publish::{
+use futures::future::BoxFuture;
+use torchfs_protocol::meta::publish::{
     ExpectedEntry, FilePublication, PublishOp, PublishedContent, REVERTED_ATTRIBUTE, STAGING_PREFIX,
 };
-use crate::meta::{Attr, ContentChange, DeferredOp, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrName};
-use futures::future::BoxFuture;
+use torchfs_protocol::meta::{
+    Attr, ContentChange, DeferredOp, IfExists, MetaOp, Name, NewKind, OpReply, OriginObject, XattrName,
+};
 
 /// How much of its target's name a staging name has.
 const LABEL_LENGTH_MAX: usize = 40;
@@ -23,7 +25,6 @@ pub(crate) fn staging_name(target: &[u8]) -> Result<Name> {
 }
 
 /// The publication with the effect of an operation that creates or replaces a regular file.
-#[doc(hidden)]
 pub fn as_publication(op: &MetaOp) -> Option<Box<FilePublication>> {
     let (parent, name, inode, if_exists, content, attribute) = match (op, op.deferred()) {
         (MetaOp::Create { parent, name, inode, if_exists, content }, _) if inode.kind == NewKind::File => {

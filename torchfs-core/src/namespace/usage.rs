@@ -9,11 +9,11 @@ use crate::AsPath;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Extent;
-use crate::meta::{Attr, FileKind, OriginObjectId, TreeTotals};
 use crate::remote_path::RemotePath;
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::ops::AddAssign;
+use torchfs_protocol::meta::{Attr, FileKind, OriginObjectId, TreeTotals};
 
 /// A path and everything below it, except for the snapshots below it. A file with several names counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,12 +3,12 @@
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::is_staging_name;
-use crate::meta::{Attr, DirEntry, FileKind, Listing, Name};
 use crate::remote_path::RemotePath;
-use crate::settings::LIST_ENTRIES_MAX;
 use futures::future::{BoxFuture, join_all};
 use std::collections::VecDeque;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Listing, Name};
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
 /// Concurrent listings: enough to hide the round trip, few enough to leave capacity of the leader to others.
 pub(crate) const LISTINGS: usize = 8;
@@ -32,9 +32,9 @@ pub struct WalkEntry {
 }
 
 /// A directory, and what counts as its tree. That of an [`Attr`] has neither unfinished work nor snapshots below it.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct TreeRoot {
+    /// The inode of the directory.
     pub ino: InodeId,
     has_frozen: bool,
     has_staged: bool,
@@ -78,19 +78,20 @@ impl TreeRoot {
 }
 
 /// Tells the user that a copy lacks an entry with a staging name.
-#[doc(hidden)]
 pub fn warn_of_unfinished(path: impl std::fmt::Display) {
     tracing::warn!("skipped {path}: it is unfinished work");
 }
 
 /// Some entries of a directory.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct TreePage {
+    /// The inode of the directory.
     pub ino: InodeId,
+    /// Its path.
     pub directory: RemotePath,
     /// The [`WalkEntry::depth`] of the entries.
     pub depth: usize,
+    /// The entries.
     pub listing: Listing,
     /// The entries that are no part of the tree.
     pub omitted: Vec<DirEntry>,
@@ -101,7 +102,6 @@ pub struct TreePage {
 ///
 /// No request is in flight between two calls, so the caller may take any time for a page. A directory is listed only
 /// after the caller has seen its entry.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct TreePages {
     namespace: Namespace,

@@ -5,13 +5,8 @@
 //! the client is idle. A reader without a lease [catches up](Watcher::catch_up) instead of waiting for it.
 
 use super::locks::LockTable;
-use crate::backoff::Backoff;
 use crate::error::{ErrorKind, Result};
 use crate::gather::Batcher;
-use crate::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
-use crate::patience::Patience;
-use crate::settings::{LEASE, WATCH_WAIT};
-use crate::waits::{WaitCause, waiting_for};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -19,6 +14,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::settings::{LEASE, WATCH_WAIT};
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// Pauses between attempts while metadata does not answer.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);

@@ -3,9 +3,9 @@
 use super::Namespace;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FeatureAnswer, FeatureQuery, InodeXattrs, TOTALS_MAX};
 use futures::future::BoxFuture;
 use std::collections::HashMap;
+use torchfs_protocol::meta::{Attr, FeatureAnswer, FeatureQuery, InodeXattrs, TOTALS_MAX};
 
 #[doc(hidden)]
 impl Namespace {

@@ -50,8 +50,6 @@ mod timeline;
 
 pub use follower::EpochProgress;
 pub use order_name::OrderName;
-#[doc(hidden)]
-pub use order_position::OrderPosition;
 pub use pin_set::PinSet;
 pub use planner::AffectedFiles;
 pub use residency::{Fetch, InsertCause, ResidencyEngine, Resident, Usage};
@@ -59,3 +57,7 @@ pub(crate) use timeline::FileList;
 pub use timeline::{
     AnnouncedOpen, DataFile, Dataset, ENTRIES_MAX, PreparedSchedule, REORDER_DEFAULT, Schedule, Timeline, interleave,
 };
+
+// For the front ends of this workspace.
+#[doc(hidden)]
+pub use order_position::OrderPosition;

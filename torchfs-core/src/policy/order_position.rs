@@ -3,9 +3,9 @@
 use super::OrderName;
 
 /// A mount follows its readers by this.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderPosition {
+    /// The name of the order, if it has one.
     pub order: Option<OrderName>,
     /// Counted through all epochs.
     pub place: u64,

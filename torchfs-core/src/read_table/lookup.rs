@@ -2,7 +2,6 @@
 
 use super::block::{EntryDecoder, RecordedFile, RecordedRange};
 use super::header::{BLOCK_ENTRIES, HEADER_BYTES_MAX, ReadTableHeader, check_length, damaged};
-use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,6 +11,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
 
 const CONCURRENT_READS_MAX: usize = 64;
 

@@ -6,11 +6,11 @@ use super::head::IndexHead;
 use crate::credentials::UserCredentials;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, Timestamp};
 use crate::policy::DataFile;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use torchfs_protocol::meta::{Attr, FileKind, Timestamp};
 
 /// A block of 256 rows with the longest numbers is smaller.
 const BLOCK_BYTES_MAX: u32 = 32 << 10;

@@ -3,13 +3,13 @@
 use super::{BLOCK_ROWS, PATH_BYTES_MAX, damaged};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::integrity::FileHash;
 use crate::layout::Stripe;
-use crate::meta::FROZEN_VERSION;
 use crate::policy::DataFile;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 /// A file, or a byte range of an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]

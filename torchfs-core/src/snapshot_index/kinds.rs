@@ -27,7 +27,6 @@ pub(super) struct Kinds {
 pub(super) struct KindSet([bool; 256]);
 
 /// Whether macOS has added the file with this relative path to a directory or an archive.
-#[doc(hidden)]
 pub fn is_of_macos(path: &[u8]) -> bool {
     let mut names = path.rsplit(|&byte| byte == b'/');
     names.next().is_some_and(|name| name.starts_with(b"._") || name == b".DS_Store")

@@ -3,8 +3,8 @@
 //! A record is a line without its line end and without a byte order mark. A line of spaces and tabs is none.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::integrity::FileHash;
 use std::io::BufRead;
+use torchfs_protocol::integrity::FileHash;
 
 /// The files that a directory stands for. An index has the lines of all of them.
 pub(crate) const LINE_SUFFIXES: [&str; 2] = [".jsonl", ".ndjson"];

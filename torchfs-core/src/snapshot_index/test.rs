@@ -3,13 +3,13 @@
 use super::*;
 use crate::error::Result;
 use crate::ids::{InodeId, NodeId, StripeId};
-use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe, StripeShape};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use torchfs_corpus::Corpus;
+use torchfs_protocol::integrity::ShardHash;
 
 const STRIPE_BYTES: u32 = 16 << 20;
 
@@ -45,7 +45,7 @@ fn write(
             ino,
             size: size.into(),
             place: if size == 0 { RowPlace::Nowhere } else { stored },
-            hash: (size % 7 == 3).then(|| crate::integrity::FileHash::of(path.as_bytes())),
+            hash: (size % 7 == 3).then(|| torchfs_protocol::integrity::FileHash::of(path.as_bytes())),
         };
         place.1 += size;
         writer.add_file(&row).unwrap();

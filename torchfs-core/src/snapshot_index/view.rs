@@ -14,7 +14,6 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 /// Which rows a view has.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Selection {
@@ -23,7 +22,6 @@ pub struct Selection {
     pub suffixes: Option<Vec<String>>,
 }
 
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SelectionKind {
@@ -40,7 +38,6 @@ pub enum SelectionKind {
 }
 
 /// Consecutive rows of a view.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowGroup {
     /// The path of the subdirectory or archive, from the directory of the view.
@@ -54,7 +51,6 @@ pub struct RowGroup {
 }
 
 /// What is below a directory besides regular files.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TreeSummary {
     pub links: u64,

@@ -9,13 +9,12 @@ use super::{BLOCK_ROWS, damaged};
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::integrity::FileHash;
-use crate::meta::{Attr, FileKind};
 use rustc_hash::FxHashMap;
 use std::ops::Range;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// A byte range of an archive.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchiveMember {
     pub name: Vec<u8>,
@@ -24,7 +23,6 @@ pub struct ArchiveMember {
 }
 
 /// What an index has of one archive. `None` leaves that to its readers.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct ArchiveRows {
     pub members: Option<Vec<ArchiveMember>>,

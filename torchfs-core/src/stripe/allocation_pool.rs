@@ -8,13 +8,13 @@
 use super::release::{ReleaseQueue, UnusedStripe};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, StripeShape};
-use crate::meta::Allocate;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use torchfs_protocol::meta::Allocate;
 
 /// Lifetime of an allocation: two heartbeats of a storage node.
 const GRANT_EXPIRY: Duration = Duration::from_secs(1);

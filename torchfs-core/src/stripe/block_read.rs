@@ -1,20 +1,20 @@
 //! [`BlockRead`]: reads a range of one shard and verifies it.
 //!
 //! The hash of the shard comes from metadata, and shows damage as well as a node that has altered data. A part of a shard
-//! comes as whole chunks with their [Merkle proof](crate::integrity). Without a hash, it comes as whole blocks, whose
+//! comes as whole chunks with their [Merkle proof](torchfs_protocol::integrity). Without a hash, it comes as whole blocks, whose
 //! checksums show only damage. A client with a scope also needs the hash for the key of its request.
 
 use super::offload;
-use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
-use crate::integrity::{ReadKey, ShardHash};
 use crate::layout::{Stripe, widen_to_blocks, widen_to_chunks};
-use crate::metrics::CLIENT_CHECKSUM_FAILURES;
-use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStores};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::checksum::verify_blocks;
+use torchfs_protocol::integrity::{ReadKey, ShardHash};
+use torchfs_protocol::metrics::CLIENT_CHECKSUM_FAILURES;
+use torchfs_protocol::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStores};
 
 /// A line end, or the padding and the header between two members of a tar file. No file with a hash fits in it.
 const BARE_GAP_BYTES_MAX: u32 = 1023;
@@ -113,7 +113,7 @@ impl BlockRead {
     }
 }
 
-/// Undoes [`error_of_proven_read`](crate::shard::error_of_proven_read).
+/// Undoes [`error_of_proven_read`](torchfs_protocol::shard::error_of_proven_read).
 fn missing_as_not_found(error: Error) -> Error {
     if error.kind() == ErrorKind::Stale { error.with_kind(ErrorKind::NotFound) } else { error }
 }

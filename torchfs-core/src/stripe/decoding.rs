@@ -8,13 +8,13 @@
 //!
 //! Only a mismatch leads to an [audit](super::parity_audit), which fetches the whole stripe.
 
-use crate::buffer_pool;
 use crate::erasure::ErasureCode;
 use crate::error::{Error, ErrorKind, Result};
-use crate::integrity::{FileHash, ShardHash};
 use crate::layout::{ShardRange, Stripe};
-use crate::settings::SHARDS_MAX;
 use bytes::Bytes;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::integrity::{FileHash, ShardHash};
+use torchfs_protocol::settings::SHARDS_MAX;
 
 /// Indices of shards of one stripe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,13 +4,8 @@
 use super::links_test::LinkedStores;
 use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
-use crate::checksum::block_checksums;
 use crate::erasure::conformance::bytes;
-use crate::integrity::{FileHash, ShardHash};
 use crate::layout::{Codec, Profile, Stripe, StripeShape};
-use crate::meta::MetaSession;
-use crate::shard::fault::Fault;
-use crate::shard::{ShardRead, ShardStore};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -20,6 +15,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::integrity::{FileHash, ShardHash};
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::shard::fault::Fault;
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 
 /// Changes a shard as a faulty writer would have: with matching checksums and hash.
 async fn miswrite(rig: &StripeRig, stripe: &mut Stripe, index: usize, defect: impl Fn(&mut [u8])) {

@@ -1,18 +1,18 @@
 //! [`encode_stripe`]: makes the shards of a stripe from its content, and checks their parity.
 
 use super::parity_fit::parity_fits;
-use crate::buffer_pool;
-use crate::checksum::block_checksums;
 use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::ShardId;
-use crate::integrity::ShardHash;
-use crate::integrity::pages::PageDigests;
 use crate::layout::StripeShape;
-use crate::settings::BLOCK_BYTES;
-use crate::shard::{FOLD_BYTES, ShardStore, fold_shard};
 use bytes::Bytes;
 use std::ops::Range;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::integrity::pages::PageDigests;
+use torchfs_protocol::settings::BLOCK_BYTES;
+use torchfs_protocol::shard::{FOLD_BYTES, ShardStore, fold_shard};
 
 /// A shard ready to be sent.
 #[derive(Clone, Debug)]

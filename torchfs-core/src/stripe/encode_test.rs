@@ -5,12 +5,12 @@ use crate::erasure::conformance::bytes;
 use crate::erasure::{ChosenCodes, ErasureCode, code};
 use crate::error::{ErrorKind, Result};
 use crate::layout::{Codec, Profile, StripeShape};
-use crate::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
-use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use torchfs_protocol::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
+use torchfs_protocol::shard::FOLD_BYTES;
 
 /// Distances at which errors could cancel.
 const PERIODS: [usize; 8] = [1, 2, 16, 1024, FOLD_BYTES, 2048, 4096, 8192];

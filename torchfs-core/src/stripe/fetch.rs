@@ -16,16 +16,16 @@ use super::forwarded::MOVES_MAX;
 use super::range_read::{DELETED, FailedRead, StripeRangeRead};
 use super::{StripeIo, join, offload, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
-use crate::integrity::FileHash;
 use crate::layout::{ShardRange, Stripe};
-use crate::meta::StripeCondition;
-use crate::settings::BLOCK_BYTES;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
 use futures::stream::{FuturesUnordered, StreamExt, TryStreamExt};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::StripeCondition;
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 /// Blocks of a damaged stripe that are read at the same time.
 const BLOCKS_AT_ONCE: usize = 8;

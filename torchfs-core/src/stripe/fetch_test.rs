@@ -5,14 +5,14 @@ use crate::erasure::conformance::{bytes, subsets};
 use crate::error::ErrorKind;
 use crate::ids::NodeId;
 use crate::layout::{Codec, Profile, Stripe, StripeShape};
-use crate::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
+use torchfs_protocol::shard::fault::Fault;
 
 #[tokio::test(start_paused = true)]
 #[ignore = "long tier"]

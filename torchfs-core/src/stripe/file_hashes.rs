@@ -3,11 +3,11 @@
 use super::{StripeIo, offload};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::StripeId;
-use crate::integrity::{FileHash, FileHashes};
 use crate::layout::Stripe;
-use crate::meta::{FeatureAnswer, FeatureOp, FeatureQuery, MetaSession};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use torchfs_protocol::integrity::{FileHash, FileHashes};
+use torchfs_protocol::meta::{FeatureAnswer, FeatureOp, FeatureQuery, MetaSession};
 
 /// Stripes in one query.
 const STRIPES_AT_A_TIME: usize = 256;

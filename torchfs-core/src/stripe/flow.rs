@@ -15,10 +15,6 @@ use super::latency::{NodeLatency, WAIT_MIN};
 use super::window::{NodeWindow, WindowMark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::serial::SerialMutex;
-use crate::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
-use crate::shard::ShardStores;
-use crate::waits::ReadPriority;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,6 +22,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use torchfs_protocol::serial::SerialMutex;
+use torchfs_protocol::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
+use torchfs_protocol::shard::ShardStores;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Requests up to this size are not cut, and do not queue if a reader or writer waits for them.
 pub(super) const SMALL_REQUEST_BYTES: u64 = 256 << 10;

@@ -4,11 +4,11 @@
 use super::StripeRead;
 use crate::ids::StripeId;
 use crate::layout::Stripe;
-use crate::meta::moves::{StripeFate, StripeForward};
 use crate::recent_map::RecentMap;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use torchfs_protocol::meta::moves::{StripeFate, StripeForward};
 
 /// Stripes that are remembered at least. Those that were not read for longest are looked up again.
 const STRIPES_KEPT: usize = 64 * 1024;

@@ -3,13 +3,13 @@
 use super::rig_test::StripeRig;
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
-use crate::rpc::Payload;
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 
 /// A link that carries one message after the other. A cancelled one is carried too.
 #[derive(Debug)]

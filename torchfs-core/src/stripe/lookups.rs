@@ -4,13 +4,13 @@ use super::forwarded::ForwardedStripes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::StripeId;
-use crate::integrity::ShardHash;
 use crate::layout::Stripe;
-use crate::meta::{MetaSession, StripeCondition};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::{MetaSession, StripeCondition};
 
 /// How long a failed read waits for metadata.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(5);

@@ -14,10 +14,7 @@ use super::range_read::{FailedRead, SPARE_WAIT, StripeRangeRead};
 use super::{StripeIo, StripeRead, join, offload, run_as_task};
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
-use crate::integrity::FileHash;
 use crate::layout::{ShardRange, Stripe};
-use crate::settings::GET_MANY_MAX;
-use crate::shard::ShardBlocks;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt, TryStreamExt};
@@ -26,6 +23,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::settings::GET_MANY_MAX;
+use torchfs_protocol::shard::ShardBlocks;
 
 /// Minimum length of a span. A shorter one gains little from the choice of shards.
 const SPAN_BYTES_MIN: usize = 1 << 20;

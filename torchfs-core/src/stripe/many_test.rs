@@ -4,14 +4,14 @@ use super::StripeRead;
 use super::rig_test::{StripeRig, Trouble};
 use crate::error::ErrorKind;
 use crate::layout::{Profile, Stripe};
-use crate::settings::GET_MANY_MAX;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::settings::GET_MANY_MAX;
+use torchfs_protocol::shard::fault::Fault;
 
 const LEN: usize = 500_000;
 
@@ -168,7 +168,7 @@ async fn assert_hashed(rig: &StripeRig, stripe: &Arc<Stripe>, content: &Bytes) {
     let reads: Vec<_> = files(stripe).into_iter().enumerate().filter(|(at, _)| at % 3 > 0).map(|(_, it)| it).collect();
     let contents: Vec<_> =
         reads.iter().map(|it| content.slice(it.range.start as usize..it.range.end as usize)).collect();
-    let hashes = contents.iter().map(|content| Some(crate::integrity::FileHash::of(content))).collect();
+    let hashes = contents.iter().map(|content| Some(torchfs_protocol::integrity::FileHash::of(content))).collect();
     let answers: Vec<_> = rig.io.read_each_hashed(reads, hashes).collect().await;
     assert_eq!(answers.len(), contents.len());
     assert!(answers.into_iter().all(|(number, answer)| answer.expect("reads") == contents[number]));

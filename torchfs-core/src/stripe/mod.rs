@@ -72,17 +72,11 @@ pub(crate) use file_hashes::find_file_hashes;
 pub use packer::{PackedFile, PackedStripe, StripePacker, content_bytes_per_stripe};
 pub(crate) use parity_audit::find_wrong_parity;
 
-use crate::blocking::spawn_blocking;
-use crate::buffer_pool;
 use crate::erasure::ChosenCodes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe};
 use crate::memory::{MemoryBudget, MemoryUse};
-use crate::meta::MetaSession;
-use crate::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES, InstanceCounter};
-use crate::settings::SHARD_BYTES_MAX;
-use crate::shard::ShardStores;
 use crate::traffic::TrafficStats;
 use bytes::Bytes;
 use flow::{FlowControl, Lateness, SMALL_REQUEST_BYTES};
@@ -95,6 +89,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::spawn_blocking;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES, InstanceCounter};
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::shard::ShardStores;
 use uncommitted::StripeOwner;
 
 /// The smallest [`StripeIo::read_window_bytes`], if memory allows: three stripes of the default erasure code.

@@ -4,7 +4,7 @@
 //! padding, which reads as zeros and belongs to no file.
 
 use crate::layout::{Profile, StripeShape};
-use crate::settings::{BLOCK_BYTES, PACK_BYTES_MAX, SHARD_BYTES_MAX};
+use torchfs_protocol::settings::{BLOCK_BYTES, PACK_BYTES_MAX, SHARD_BYTES_MAX};
 
 /// Maximum content of a stripe that is held in memory. It only limits erasure codes with more than 16 data shards.
 const STRIPE_BYTES_MAX: u64 = 64 << 20;

@@ -9,7 +9,6 @@ use super::{StripeIo, offload, run_as_task};
 use crate::erasure::ChosenCodes;
 use crate::error::{ErrorKind, Result};
 use crate::ids::{ShardId, StripeId};
-use crate::integrity::ShardHash;
 use crate::layout::Stripe;
 use crate::recent_map::RecentMap;
 use bytes::Bytes;
@@ -20,6 +19,7 @@ use std::collections::HashMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
+use torchfs_protocol::integrity::ShardHash;
 
 /// Audits whose results are remembered, at least: 1 TiB of stripes with the default erasure code.
 const REMEMBERED: usize = 65_536;

@@ -7,12 +7,12 @@ use super::parity_audit::parity_hashes;
 use super::parity_fit::{blames_data, parity_fits};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::ShardId;
-use crate::integrity::ShardHash;
 use crate::layout::Stripe;
-use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use std::sync::Arc;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::shard::FOLD_BYTES;
 
 /// A parity shard, and the hash that it should have if that is known.
 type WrongParity = (ShardId, Option<ShardHash>);
@@ -21,7 +21,6 @@ impl StripeIo {
     /// Returns the parity shards of a stored stripe that do not fit its data, with the hashes that they should have. Each node
     /// reads its whole shard, and sends the fold. Only a mismatch costs a read of the data. If nothing shows which shard
     /// is wrong, the result is the first parity shard without a hash. Fails if a shard cannot be read now.
-    #[doc(hidden)]
     pub fn check_parity<'a>(&'a self, stripe: &'a Stripe) -> BoxFuture<'a, Result<Vec<WrongParity>>> {
         Box::pin(async move {
             check_range(stripe, &(0..0))?;
@@ -44,7 +43,6 @@ impl StripeIo {
 
     /// Reads and verifies the data of a stripe, and returns the hash that each parity shard should have. `None` if the data
     /// has no hashes, or if all parity agrees on other data: a shard may have been wrong before it was hashed.
-    #[doc(hidden)]
     pub async fn right_parity(&self, stripe: &Stripe) -> Result<Option<Vec<(ShardId, ShardHash)>>> {
         let shape = stripe.shape;
         check_range(stripe, &(0..0))?;

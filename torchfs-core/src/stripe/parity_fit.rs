@@ -3,8 +3,8 @@
 use crate::erasure::code;
 use crate::error::Result;
 use crate::layout::{Codec, Profile, StripeShape};
-use crate::shard::FOLD_BYTES;
 use bytes::Bytes;
+use torchfs_protocol::shard::FOLD_BYTES;
 
 /// Whether all parity fits the data by the stored codec. `shards` are the k+m folds of a stripe, or the same block of all its
 /// shards. Those of data count as padded with zeros to `len`.

@@ -4,11 +4,11 @@ use super::links_test::LinkedStores;
 use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
 use crate::layout::{Profile, Stripe};
-use crate::meta::MetaSession;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::meta::MetaSession;
 
 /// One stripe on six nodes, and a reader whose received bytes are counted.
 struct MeteredStripe {

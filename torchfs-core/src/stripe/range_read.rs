@@ -20,10 +20,8 @@ use super::decoding::{DecodeRules, ShardPieces, SpareVerdict, decode_with_spare,
 use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
-use crate::buffer_pool;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{ShardRange, Stripe, StripeShape, widen_to_chunks};
-use crate::meta::StripeCondition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -33,6 +31,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::meta::StripeCondition;
 
 /// A read chooses any k shards if that costs at most one part in this many of further bytes.
 const EXCESS_PARTS: usize = 32;

@@ -3,20 +3,20 @@
 //! Such a client cannot delete shards, and each stripe counts for its token from the allocation on. So every allocation
 //! that is not committed must end here. What gets lost expires in the cluster.
 
-use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, StripeId};
-use crate::meta::{
-    ALLOCATION_OP_STRIPES_MAX, Allocate, Allocation, AllocationOp, FeatureOp, MetaSession, ReleaseCause,
-};
-use crate::settings::{HEARTBEAT_INTERVAL, META_DEADLINE, OPEN_FILES_EXPIRY};
-use crate::shard::ShardStores;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::{
+    ALLOCATION_OP_STRIPES_MAX, Allocate, Allocation, AllocationOp, FeatureOp, MetaSession, ReleaseCause,
+};
+use torchfs_protocol::settings::{HEARTBEAT_INTERVAL, META_DEADLINE, OPEN_FILES_EXPIRY};
+use torchfs_protocol::shard::ShardStores;
 
 /// Maximum number of stripes that wait. Further ones are left to expire.
 const QUEUED_MAX: usize = 1 << 20;

@@ -8,7 +8,6 @@ use super::relocated::RelocatedStripes;
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::layout::Stripe;
-use crate::meta::MetaSession;
 use crate::recent_map::RecentMap;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::meta::MetaSession;
 
 /// Maximum number of waiting shards. Further ones are dropped.
 const QUEUE_MAX: usize = 1024;

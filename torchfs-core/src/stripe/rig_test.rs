@@ -5,17 +5,7 @@ use crate::erasure::conformance::bytes;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{ClusterId, MapVersion, NodeId, NodeUuid, ShardId, StripeId};
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::meta::maintenance::{MaintenanceAnswer, MaintenanceQuery};
-use crate::meta::moves::StripeFate;
-use crate::meta::{
-    Allocate, Allocation, ClusterMap, Command, FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply,
-    MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply, QueryReply,
-    StripeCondition, Watch, WatchAnswer,
-};
 use crate::placement::FailureDomain;
-use crate::shard::fault::{Fault, FaultyStore, Requests};
-use crate::shard::memory::{MemoryStore, MemoryStores};
-use crate::shard::{ShardRead, ShardStore};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,6 +14,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use torchfs_protocol::meta::maintenance::{MaintenanceAnswer, MaintenanceQuery};
+use torchfs_protocol::meta::moves::StripeFate;
+use torchfs_protocol::meta::{
+    Allocate, Allocation, ClusterMap, Command, FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply,
+    MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, MetaStore, NodeRecord, NodeState, OpReply, QueryReply,
+    StripeCondition, Watch, WatchAnswer,
+};
+use torchfs_protocol::shard::fault::{Fault, FaultyStore, Requests};
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 
 /// Allocates stripes on nodes 1, 2, 3, ... and stores reports.
 #[derive(Debug, Default)]

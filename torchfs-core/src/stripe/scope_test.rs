@@ -2,19 +2,19 @@
 
 use super::rig_test::{StripeRig, Trouble};
 use super::{StripeIo, StripeRead};
-use crate::checksum::block_checksums;
 use crate::error::{ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
-use crate::integrity::ShardHash;
 use crate::layout::{Profile, Stripe};
-use crate::meta::MetaSession;
-use crate::observe::{Observed, RequestCounters};
-use crate::rpc::Payload;
-use crate::shard::memory::MemoryStores;
-use crate::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::MetaSession;
+use torchfs_protocol::observe::{Observed, RequestCounters};
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::shard::memory::MemoryStores;
+use torchfs_protocol::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 
 const BYTES: u32 = 500_000;
 

@@ -22,7 +22,6 @@ impl StripeIo {
 
     /// As [`StripeIo::read_shard`], for a node that replaces the shard. Damage of this shard is reported only if it cannot be
     /// restored: reports are sent in the background, and a late one would mark the new copy as bad.
-    #[doc(hidden)]
     pub async fn read_replacement(&self, stripe: &Arc<Stripe>, index: u8) -> Result<Bytes> {
         if let (Some(reporter), Some(&node)) = (&self.shared.reporter, stripe.nodes.get(usize::from(index))) {
             let old = FailedShard { shard: stripe.shard(index.into()), node, is_bad: true };

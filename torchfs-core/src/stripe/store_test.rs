@@ -2,19 +2,19 @@
 //! its record.
 
 use super::rig_test::StripeRig;
-use crate::checksum::block_checksums;
 use crate::erasure::conformance::{bytes, subsets};
 use crate::error::ErrorKind;
 use crate::ids::{NodeId, ShardId, StripeId};
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
-use crate::shard::fault::Fault;
-use crate::shard::{ShardRead, ShardStore};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::settings::{SHARD_BYTES_MAX, SHARD_DEADLINE};
+use torchfs_protocol::shard::fault::Fault;
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 
 const LEN: usize = 500_000;
 /// Size of a shard of [`LEN`] bytes at 4+2.

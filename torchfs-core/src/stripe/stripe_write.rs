@@ -10,12 +10,8 @@ use super::spread::{FallbackLevel, StripePlacement, may_be_acknowledged};
 use super::{StripeIoState, run_as_task};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId, StripeId};
-use crate::integrity::ShardHash;
 use crate::layout::{Stripe, StripeShape};
 use crate::messages::{hinted, more_nodes_hint};
-use crate::meta::{NodeState, StoreStatus};
-use crate::settings::SHARD_DEADLINE;
-use crate::shard::{ShardStores, no_space, node_is_full};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -23,6 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::{NodeState, StoreStatus};
+use torchfs_protocol::settings::SHARD_DEADLINE;
+use torchfs_protocol::shard::{ShardStores, no_space, node_is_full};
 
 /// Minimum time before a spare node also gets a shard, however fast the others were.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);

@@ -6,11 +6,11 @@ use super::stripe_write::{ShardCopy, copies_of, delete_copies};
 use super::{StripeIo, StripeIoState};
 use crate::ids::StripeId;
 use crate::layout::Stripe;
-use crate::meta::ReleaseCause;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use torchfs_protocol::meta::ReleaseCause;
 
 /// The stripes that were written through the clones of one [`StripeIo`].
 #[derive(Debug)]

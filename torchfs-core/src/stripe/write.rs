@@ -9,13 +9,9 @@ use super::release::UnusedStripe;
 use super::spread::StripePlacement;
 use super::stripe_write::StripeWrite;
 use super::{StripeIo, offload};
-use crate::backoff::Backoff;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::meta::maintenance::{FOR_COMPACTION, FOR_RECODING};
-use crate::meta::{Allocate, NodeState};
-use crate::settings::HEARTBEAT_INTERVAL;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
@@ -25,6 +21,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::maintenance::{FOR_COMPACTION, FOR_RECODING};
+use torchfs_protocol::meta::{Allocate, NodeState};
+use torchfs_protocol::settings::HEARTBEAT_INTERVAL;
 
 /// A node that failed a write is avoided for this long, if there are others.
 const AVOID_AFTER_FAILURE: Duration = Duration::from_secs(5);
@@ -94,13 +94,11 @@ fn retry_deadline(error: &Error) -> Duration {
 
 impl StripeIo {
     /// Returns a writer that may use the reserve of the storage nodes, and gets no space unless all shards fit.
-    #[doc(hidden)]
     pub fn for_compaction(&self) -> StripeIo {
         StripeIo { move_marker: Some(FOR_COMPACTION), ..self.clone() }
     }
 
     /// Returns a writer that gets no space unless all shards fit, and ample space is left for others.
-    #[doc(hidden)]
     pub fn for_recoding(&self) -> StripeIo {
         StripeIo { move_marker: Some(FOR_RECODING), ..self.clone() }
     }

@@ -8,11 +8,11 @@ use crate::AsPath;
 use crate::client::{self, ClientBuilder, OpenOptions, UploadOptions};
 use crate::data::Source;
 use crate::error::Result;
-use crate::meta::{Attr, DirEntry};
 use crate::namespace::WalkEntry;
 use crate::remote_path::RemotePath;
 use bytes::Bytes;
 use std::sync::Arc;
+use torchfs_protocol::meta::{Attr, DirEntry};
 
 /// A connection to a cluster whose calls block. Cheap to clone. Its methods have the rules and the errors of the
 /// [asynchronous client](crate::Client), and [`Client::block_on`] reaches the others of that.

@@ -3,12 +3,12 @@
 use super::host::{HostedValue, RuntimeHost};
 use crate::client::{self, File, FileSnapshot, UploadWriter};
 use crate::error::Result;
-use crate::meta::Attr;
 use bytes::Bytes;
 use std::io::{self, BufRead, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
+use torchfs_protocol::meta::Attr;
 
 /// Reads one version of a file, from [`Client::open`](super::Client::open). It is buffered.
 #[derive(Debug)]

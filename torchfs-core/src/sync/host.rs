@@ -1,6 +1,5 @@
 //! [`RuntimeHost`]: the runtime of a synchronous client. It lasts as long as anything that the client has returned.
 
-use crate::blocking::poll_to_end;
 use crate::client::Client;
 use crate::error::{IoContext, Result};
 use futures::StreamExt;
@@ -11,6 +10,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
+use torchfs_protocol::blocking::poll_to_end;
 
 /// Each rank on a machine has a client, and the training needs the cores.
 const THREADS_MAX: usize = 8;

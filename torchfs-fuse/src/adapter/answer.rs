@@ -21,9 +21,9 @@ use std::task::{Context, Waker};
 use std::time::Instant;
 use torchfs_core::cache::{AnsweredRequest, called_by};
 use torchfs_core::client::Job;
-use torchfs_core::metrics::{Histogram, MOUNT_OPERATION_SECONDS};
-use torchfs_core::waits::{WaitCause, measured, waiting_for};
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::metrics::{Histogram, MOUNT_OPERATION_SECONDS};
+use torchfs_protocol::waits::{WaitCause, measured, waiting_for};
 use torchfs_trace::{OperationOutcome, PendingRecord, TracedOp};
 
 /// The latency of each kind of operation.

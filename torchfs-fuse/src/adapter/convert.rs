@@ -14,8 +14,8 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
-use torchfs_core::meta::{Attr, FileKind, Name, NewInode, NewKind, SetTime, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, FileKind, Name, NewInode, NewKind, SetTime, XattrName};
 use torchfs_trace::{OperationRecord, TracedOp};
 
 /// The flag with which the kernel opens a program.

@@ -10,8 +10,8 @@ use crate::fs::signals::SignalWatch;
 use crate::fs::volume::Volume;
 use fuser::{Errno, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use std::pin::pin;
-use torchfs_core::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
 use torchfs_core::{ClientId, ErrorKind, Result};
+use torchfs_protocol::meta::{FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner as Owner};
 
 /// The lock mode for a type of fcntl(2). `None` for F_UNLCK.
 fn lock_mode(kind: LockType) -> Option<LockMode> {

@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::io::{ErrorKind, Result};
 use std::os::unix::ffi::OsStrExt;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// The notifications of one connection to the kernel.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use crate::journal::RequestRecord;
 use fuser::ReplyEmpty;
 use std::future::ready;
 use std::sync::Arc;
-use torchfs_core::meta::MetaOp;
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::meta::MetaOp;
 
 pub fn changes_name(op: &MetaOp) -> bool {
     let is_of_xattr = matches!(op, MetaOp::SetXattr { .. } | MetaOp::RemoveXattr { .. });

@@ -9,7 +9,7 @@ use fuser::{
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use torchfs_core::meta::{Attr, FsStat, QuotaRoom};
+use torchfs_protocol::meta::{Attr, FsStat, QuotaRoom};
 use torchfs_trace::OperationOutcome;
 
 pub const GENERATION: Generation = Generation(0);

@@ -1,7 +1,7 @@
 //! The block size that stat(2) reports. Python and the C library take it as the length of their buffers.
 
 use crate::fs::kernel_cache::KernelCache;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Each write(2) is a request to the mount, and so is each part of a file that the kernel reads before its readahead has grown.
 const LARGE_BLOCK_BYTES: u32 = 128 << 10;

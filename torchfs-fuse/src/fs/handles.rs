@@ -16,8 +16,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use torchfs_core::serial::SerialMutex;
 use torchfs_core::{Error, ErrorKind, File, InodeId, Result};
+use torchfs_protocol::serial::SerialMutex;
 
 /// Each server of a mount has 2 to the power of this many numbers, so that none repeats.
 const GENERATION_SHIFT: u32 = 40;

@@ -24,8 +24,8 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
-use torchfs_core::meta::{Attr, ChangedObject, Name, Timestamp};
 use torchfs_core::{File, InodeId, Version};
+use torchfs_protocol::meta::{Attr, ChangedObject, Name, Timestamp};
 use torchfs_trace::TraceRecorder;
 
 /// In the journal, the lookups of an inode have this bit if it [has no name](KernelCache::note_unlinked).

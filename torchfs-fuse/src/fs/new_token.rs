@@ -7,7 +7,7 @@ use super::volume::Volume;
 use futures::{StreamExt, stream};
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
-use torchfs_core::meta::ChangedObject;
+use torchfs_protocol::meta::ChangedObject;
 
 /// Open files that are checked at a time.
 const CHECKS_MAX: usize = 32;

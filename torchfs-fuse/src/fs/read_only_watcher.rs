@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use torchfs_core::InodeId;
-use torchfs_core::meta::{ChangedObject, FileKind, WatchAnswer};
-use torchfs_core::settings::LEASE;
+use torchfs_protocol::meta::{ChangedObject, FileKind, WatchAnswer};
+use torchfs_protocol::settings::LEASE;
 
 /// Maximum number of invalidations that wait for the kernel. At this number, the watcher confirms no change until one
 /// of them is done.

@@ -2,8 +2,8 @@
 //! describes this mount only. The cluster stores nothing of it.
 
 use std::time::SystemTime;
-use torchfs_core::meta::{Attr, FileKind, Name, Timestamp};
 use torchfs_core::{Error, ErrorKind, InodeId, Result, Version};
+use torchfs_protocol::meta::{Attr, FileKind, Name, Timestamp};
 
 /// Extended attribute of a mount's root directory: the id of the process that serves the mount.
 pub const PID_ATTRIBUTE: &str = "system.torchfs.pid";

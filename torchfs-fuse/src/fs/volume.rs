@@ -45,13 +45,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::time::timeout;
 use torchfs_core::client::Outage;
-use torchfs_core::latency::Latency;
-use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, MetaQuery, Name, NewInode, QueryReply, RenameMode};
-use torchfs_core::metrics::{InstanceCounter, MOUNT_OPENS};
 use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::policy::DataFile;
-use torchfs_core::security::TokenId;
 use torchfs_core::{Client, Error, ErrorKind, File, InodeId, Result, UserCredentials, Version};
+use torchfs_protocol::latency::Latency;
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, IfExists, MetaQuery, Name, NewInode, QueryReply, RenameMode};
+use torchfs_protocol::metrics::{InstanceCounter, MOUNT_OPENS};
+use torchfs_protocol::security::TokenId;
 use torchfs_trace::TraceRecorder;
 
 /// How long to wait for the root's attributes, before the last known ones are used.

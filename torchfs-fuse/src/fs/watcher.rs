@@ -9,7 +9,7 @@ use futures::StreamExt;
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 use torchfs_core::InodeId;
-use torchfs_core::meta::{ChangedObject, Name, WatchAnswer};
+use torchfs_protocol::meta::{ChangedObject, Name, WatchAnswer};
 
 /// Maximum number of change lists that wait for the kernel. Further changes become visible when the caches expire.
 const PENDING_LISTS_MAX: usize = 64;

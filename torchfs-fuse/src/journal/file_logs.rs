@@ -16,8 +16,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use torchfs_core::client::CommitWitness;
-use torchfs_core::meta::{AttrChange, EarlierOutcome, MetaSession, Name, SentOp};
 use torchfs_core::{File, InodeId, Result};
+use torchfs_protocol::meta::{AttrChange, EarlierOutcome, MetaSession, Name, SentOp};
 
 /// The most that is logged of one file. Logging all would copy each checkpoint once more.
 const FILE_BYTES_MAX: u64 = 4 << 20;

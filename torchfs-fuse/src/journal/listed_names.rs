@@ -8,7 +8,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// A ring has the replies of all listings. A reply that begins near its end goes beyond it.
 const RING_AT: u64 = 1 << 61;

@@ -5,9 +5,9 @@
 use super::slots::{JournalSlot, SlotTable};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
-use torchfs_core::meta::{FileLock, LockMode, LockOwner};
 use torchfs_core::namespace::{LockEntry, LockWitness};
 use torchfs_core::{ClientId, InodeId};
+use torchfs_protocol::meta::{FileLock, LockMode, LockOwner};
 
 #[derive(Debug)]
 pub struct LockRecords {

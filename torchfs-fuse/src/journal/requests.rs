@@ -5,8 +5,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use torchfs_core::meta::{EarlierOutcome, MetaOp, MetaSession, Receipt, SentOp};
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{EarlierOutcome, MetaOp, MetaSession, Receipt, SentOp};
 
 /// The kernel sets this bit in the number of a request that it sends again.
 const RESENT: u64 = 1 << 63;

@@ -50,12 +50,6 @@ impl TestServer {
         Box::pin(Self::start(ServerProgram::Garage)).await
     }
 
-    /// Starts SeaweedFS.
-    #[doc(hidden)]
-    pub async fn seaweedfs() -> Self {
-        Box::pin(Self::start(ServerProgram::SeaweedFs)).await
-    }
-
     /// Starts Azurite.
     pub async fn azurite() -> Self {
         Box::pin(Self::start(ServerProgram::Azurite)).await
@@ -107,26 +101,6 @@ impl TestServer {
     /// Sends a signed request for a bucket. `suffix` is a path, a query or both. Returns the body of the answer.
     pub async fn send(&self, method: Method, bucket: &str, suffix: &str, body: Bytes) -> Result<Bytes> {
         Ok(self.send_with(method, bucket, suffix, HeaderMap::new(), body).await?.1)
-    }
-
-    /// Like [`send`](Self::send), with the headers of request and answer.
-    #[doc(hidden)]
-    pub async fn send_with(
-        &self,
-        method: Method,
-        bucket: &str,
-        suffix: &str,
-        headers: HeaderMap,
-        body: Bytes,
-    ) -> Result<(HeaderMap, Bytes)> {
-        let cloud = if self.program == ServerProgram::Azurite { Cloud::Azure } else { Cloud::S3 };
-        let bucket = BucketProvider::new(cloud, bucket, &self.url(bucket), &self.access(self.address))?;
-        let mut request = new_request(method, &format!("{}{suffix}", bucket.bucket_url))?;
-        request.headers_mut().insert(http::header::CONTENT_LENGTH, body.len().into());
-        request.headers_mut().insert("x-ms-blob-type", http::HeaderValue::from_static("BlockBlob"));
-        *request.body_mut() = body.into();
-        request.headers_mut().extend(headers);
-        Box::pin(bucket.transport.document(&request)).await
     }
 
     async fn try_create_bucket(&self, name: &str) -> Result<Bytes> {
@@ -183,6 +157,33 @@ impl TestServer {
         let output = installed("garage", self.directory.path()).args(arguments).output().await.expect("runs");
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+}
+
+#[doc(hidden)]
+impl TestServer {
+    /// Starts SeaweedFS.
+    pub async fn seaweedfs() -> Self {
+        Box::pin(Self::start(ServerProgram::SeaweedFs)).await
+    }
+
+    /// Like [`send`](Self::send), with the headers of request and answer.
+    pub async fn send_with(
+        &self,
+        method: Method,
+        bucket: &str,
+        suffix: &str,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Result<(HeaderMap, Bytes)> {
+        let cloud = if self.program == ServerProgram::Azurite { Cloud::Azure } else { Cloud::S3 };
+        let bucket = BucketProvider::new(cloud, bucket, &self.url(bucket), &self.access(self.address))?;
+        let mut request = new_request(method, &format!("{}{suffix}", bucket.bucket_url))?;
+        request.headers_mut().insert(http::header::CONTENT_LENGTH, body.len().into());
+        request.headers_mut().insert("x-ms-blob-type", http::HeaderValue::from_static("BlockBlob"));
+        *request.body_mut() = body.into();
+        request.headers_mut().extend(headers);
+        Box::pin(bucket.transport.document(&request)).await
     }
 }
 

@@ -13,9 +13,9 @@ use hyper::StatusCode;
 use std::os::unix::ffi::OsStrExt;
 use torchfs_core::keys::directories::keyless_tree;
 use torchfs_core::keys::object::read_attribute;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, FileKind, XattrMode, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, FileKind, XattrMode, XattrName};
 
 /// Buckets in one answer. S3 has the same limit.
 const BUCKETS_MAX: u64 = 10_000;

@@ -12,7 +12,7 @@ use crate::signature::hex;
 use crate::xml::{XmlItem, XmlWriter, malformed};
 use std::collections::BTreeSet;
 use torchfs_core::InodeId;
-use torchfs_core::blocking::blocking;
+use torchfs_protocol::blocking::blocking;
 
 /// The XML of a part has at least so many bytes.
 const PART_XML_BYTES_MIN: u64 = 80;

@@ -12,10 +12,10 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
 use std::borrow::Cow;
-use torchfs_core::blocking::blocking;
 use torchfs_core::keys::digests::etag;
 use torchfs_core::keys::walk::{KeyQuery, ListedKey, list_keys};
-use torchfs_core::meta::FileKind;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::FileKind;
 
 /// Entries in a page of any listing.
 pub(super) const PAGE_ENTRIES_MAX: u64 = 1000;

@@ -21,12 +21,13 @@ use hyper::body::Frame;
 use hyper::{Method, StatusCode};
 use std::ops::Range;
 use std::sync::Arc;
-use torchfs_core::blocking::blocking;
 use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::headers::STANDARD_NAMES;
-use torchfs_core::meta::Attr;
-use torchfs_core::settings::SHARD_BYTES_MAX;
-use torchfs_core::{FileSnapshot, RangeStreamOptions, Result, metrics};
+use torchfs_core::{FileSnapshot, RangeStreamOptions, Result};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::Attr;
+use torchfs_protocol::metrics;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 /// What a download waits for: half of it is fetched while the other half is sent.
 const RESERVED_BYTES_MIN: u64 = 512 << 10;

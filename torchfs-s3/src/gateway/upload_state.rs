@@ -18,10 +18,10 @@ use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::digests::StoredDigests;
 use torchfs_core::keys::headers::ObjectHeaders;
 use torchfs_core::keys::object::read_attribute;
-use torchfs_core::meta::publish::MULTIPART_NAME;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, MetaOp, Name, Timestamp, XattrMode, XattrName};
-use torchfs_core::settings::{BATCH_OPS_MAX, XATTR_BYTES_MAX};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, PublishOptions, ReceiptState, RemotePath, Result, Upload};
+use torchfs_protocol::meta::publish::MULTIPART_NAME;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, MetaOp, Name, Timestamp, XattrMode, XattrName};
+use torchfs_protocol::settings::{BATCH_OPS_MAX, XATTR_BYTES_MAX};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// An [`UploadRecord`].

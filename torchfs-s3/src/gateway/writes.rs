@@ -22,10 +22,10 @@ use torchfs_core::keys::ATTEMPTS_MAX;
 use torchfs_core::keys::directories::put_directory;
 use torchfs_core::keys::headers::ObjectHeaders;
 use torchfs_core::keys::writes::{begin_upload, publish, refuse_same_file};
-use torchfs_core::meta::Attr;
 use torchfs_core::{
     Error, ErrorKind, ExistingFile, FileKey, InodeId, PublishCondition, PublishOptions, Upload, UploadOptions,
 };
+use torchfs_protocol::meta::Attr;
 
 /// Larger bodies are compared with the quotas and the free space before they are sent.
 const ROOM_CHECK_BYTES_MIN: u64 = 8 << 20;

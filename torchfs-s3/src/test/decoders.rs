@@ -12,9 +12,9 @@ use crate::signature::authenticate;
 use crate::xml::{read_fields, read_items};
 use bytes::Bytes;
 use torchfs_core::keys::headers::ObjectHeaders;
-use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{InodeId, Version};
 use torchfs_corpus::Corpus;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// The requests in the corpus are signed with this key.
 const CORPUS_KEYS: &str = "corpus corpus-secret-corpus-secret";

@@ -3,9 +3,9 @@
 use super::*;
 use crate::checksum::{ChecksumAlgorithm, ObjectChecksum};
 use crate::digests::{DIGESTS_ATTRIBUTE, ObjectDigests, ObjectPart, PARTS_MAX, part_attributes};
-use torchfs_core::meta::XattrName;
-use torchfs_core::meta::publish::is_digest_attribute;
 use torchfs_core::{OpenOptions, PublishOptions, UploadOptions};
+use torchfs_protocol::meta::XattrName;
+use torchfs_protocol::meta::publish::is_digest_attribute;
 
 /// Of `123456789`.
 const MD5: &str = "\"25f9e794323b453885f5181f1b624d0b\"";
@@ -138,7 +138,7 @@ async fn the_longest_list_of_parts_fits_a_file() {
     let (parts, mut options) = ((0..PARTS_MAX as u64).map(part).collect::<Vec<_>>(), PublishOptions::default());
     options.attributes = part_attributes(&parts).expect("encodes");
     let mut upload = files.upload("/k", UploadOptions::default()).await.expect("begins");
-    let attr = torchfs_core::meta::Attr { size: u64::MAX, ..upload.publish(b"/k", options).await.expect("fits") };
+    let attr = torchfs_protocol::meta::Attr { size: u64::MAX, ..upload.publish(b"/k", options).await.expect("fits") };
     let digests = ObjectDigests { tag: format!("{:032}-{PARTS_MAX}", 0), checksum };
     for indices in [0..1, 499..1001, 9999..PARTS_MAX] {
         assert_eq!(digests.read_parts(&files, &attr, indices.clone()).await.expect("reads"), parts[indices]);

@@ -25,11 +25,11 @@ use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use torchfs_core::meta::hooked::{HookedMeta, MetaHooks};
-use torchfs_core::meta::{Command, MetaQuery, MetaResponse, MetaStore, QueryReply, Timestamp};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_core::{Client, ClientBuilder, Result};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{Command, MetaQuery, MetaResponse, MetaStore, QueryReply, Timestamp};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 const SECRET: &str = "0123456789abcdef";
 const KEYS: &str = "writer 0123456789abcdef\nreader 0123456789abcdef read-only\n";

@@ -3,8 +3,8 @@
 use super::*;
 use crate::gateway::Gateway;
 use std::collections::BTreeSet;
-use torchfs_core::meta::{AttrChange, Quota, SetTime};
 use torchfs_core::{StripeId, UploadOptions};
+use torchfs_protocol::meta::{AttrChange, Quota, SetTime};
 
 pub fn completion(parts: &[(u32, &str)]) -> String {
     let part =

@@ -3,9 +3,9 @@
 use super::*;
 use aws_lc_rs::digest::{SHA256, digest};
 use futures::future::join_all;
-use torchfs_core::meta::{AttrChange, Quota, XattrMode, XattrName};
-use torchfs_core::shard::memory::MemoryStore;
 use torchfs_core::{NodeId, OpenOptions};
+use torchfs_protocol::meta::{AttrChange, Quota, XattrMode, XattrName};
+use torchfs_protocol::shard::memory::MemoryStore;
 
 #[tokio::test]
 async fn files_are_objects_at_once_and_each_commit_has_another_etag() {

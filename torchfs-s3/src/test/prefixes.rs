@@ -2,7 +2,7 @@
 
 use super::*;
 use futures::future::join_all;
-use torchfs_core::meta::Quota;
+use torchfs_protocol::meta::Quota;
 
 impl GatewayRig {
     /// The keys, and then the common prefixes.

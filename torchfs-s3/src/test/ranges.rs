@@ -6,7 +6,7 @@ use crate::signature::hex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::ops::Range;
-use torchfs_core::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 /// Stores a stripe of four shards and a shorter one as the key `source`.
 async fn rig_with_source() -> (GatewayRig, Vec<u8>) {

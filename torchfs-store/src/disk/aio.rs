@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use torchfs_core::direct_io::AlignedBuffer;
-use torchfs_core::settings::GET_MANY_MAX;
+use torchfs_protocol::direct_io::AlignedBuffer;
+use torchfs_protocol::settings::GET_MANY_MAX;
 
 /// Contexts without reads. Destroying one takes tens of milliseconds. There are at most as many as reading threads.
 static IDLE_CONTEXTS: Mutex<Vec<libc::c_ulong>> = Mutex::new(Vec::new());

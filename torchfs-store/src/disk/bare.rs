@@ -14,10 +14,10 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::sync::Once;
-use torchfs_core::direct_io::{ALIGN_BYTES, direct_alignment};
-use torchfs_core::integrity::{ReadKey, ShardHash};
-use torchfs_core::shard::{ShardBlocks, error_of_proven_read};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
+use torchfs_protocol::direct_io::{ALIGN_BYTES, direct_alignment};
+use torchfs_protocol::integrity::{ReadKey, ShardHash};
+use torchfs_protocol::shard::{ShardBlocks, error_of_proven_read};
 
 /// Files that a request has open at a time.
 const FILES_AT_ONCE: usize = 16;

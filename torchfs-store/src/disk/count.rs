@@ -11,7 +11,8 @@ use std::fs;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
+use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::{IfFound, private_dir};
 use tracing::{info, warn};
 
 /// Files in one step, which finishes well within its deadline on the slowest disk.

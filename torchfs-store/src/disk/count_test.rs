@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::fs;
 use tempfile::TempDir;
-use torchfs_core::private_dir;
+use torchfs_protocol::private_dir;
 
 /// Four groups, with room for others between them.
 fn stored_shard(number: u64) -> ShardId {

@@ -2,8 +2,8 @@
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use torchfs_core::metrics::STORE_DAMAGED_SHARDS;
 use torchfs_core::{Error, ShardId};
+use torchfs_protocol::metrics::STORE_DAMAGED_SHARDS;
 use tracing::warn;
 
 /// Maximum number of damaged shards that are remembered. A disk with more has failed; further ones are found again when

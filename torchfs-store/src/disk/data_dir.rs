@@ -16,9 +16,10 @@ use crate::engine::{Registration, StoreIdentity};
 use parking_lot::Mutex;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use torchfs_core::lock_file::{LOCK_FILE, lock_directory};
-use torchfs_core::private_dir::{foreign_entry, make_private, replace_file, restrict, sync};
-use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId, StripeId, private_dir};
+use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId, StripeId};
+use torchfs_protocol::lock_file::{LOCK_FILE, lock_directory};
+use torchfs_protocol::private_dir::{foreign_entry, make_private, replace_file, restrict, sync};
+use torchfs_protocol::{IfFound, private_dir};
 use tracing::warn;
 
 const GROUP_BITS: u32 = 12;

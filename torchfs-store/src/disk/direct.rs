@@ -9,7 +9,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use torchfs_core::direct_io::{AlignedBuffer, direct_alignment};
+use torchfs_protocol::direct_io::{AlignedBuffer, direct_alignment};
 
 /// Minimum size of writes and reads past the page cache. Smaller ones cost little and are more likely to be read soon.
 pub const DIRECT_BYTES_MIN: usize = 256 * 1024;
@@ -65,7 +65,7 @@ fn fill(chunk: &mut [u8], parts: [&[u8]; 2], at: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use torchfs_core::direct_io::ALIGN_BYTES;
+    use torchfs_protocol::direct_io::ALIGN_BYTES;
 
     #[test]
     fn the_parts_are_written_in_order() {

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use torchfs_core::{Error, ErrorKind, IoContext, Result, private_dir};
+use torchfs_core::{Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::private_dir;
 use tracing::error;
 
 /// Makes files and directories durable. Blocking.

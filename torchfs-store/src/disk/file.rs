@@ -15,13 +15,13 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use torchfs_core::checksum::verify_blocks;
-use torchfs_core::direct_io::AlignedBuffer;
-use torchfs_core::integrity::pages::PAGE_BYTES;
-use torchfs_core::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
-use torchfs_core::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
-use torchfs_core::shard::ShardBlocks;
 use torchfs_core::{ClusterId, Context, Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::checksum::verify_blocks;
+use torchfs_protocol::direct_io::AlignedBuffer;
+use torchfs_protocol::integrity::pages::PAGE_BYTES;
+use torchfs_protocol::integrity::{HASH_BYTES, ReadKey, ShardHash, block_hashes};
+use torchfs_protocol::settings::{BLOCK_BYTES, HASH_CHUNK_BYTES, SHARD_BYTES_MAX};
+use torchfs_protocol::shard::ShardBlocks;
 
 /// The most that precedes the data: the header and the block hashes.
 const HEAD_BYTES_MAX: usize = HEADER_BYTES + SHARD_BYTES_MAX / BLOCK_BYTES * HASH_BYTES;

@@ -3,9 +3,9 @@
 //! All numbers are little-endian. The header holds the checksums of all blocks and its own checksum, and is verified
 //! before any data is used. `docs/internals/on-disk-format.md` has the table.
 
-use torchfs_core::integrity::{HASH_BYTES, block_hashes_len};
-use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 use torchfs_core::{ClusterId, Error, ErrorKind, Result, ShardId, StripeId};
+use torchfs_protocol::integrity::{HASH_BYTES, block_hashes_len};
+use torchfs_protocol::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 
 /// Size of the header.
 pub const HEADER_BYTES: usize = 512;

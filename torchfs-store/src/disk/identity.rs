@@ -5,8 +5,9 @@
 use crate::engine::{Registration, StoreIdentity};
 use std::fs;
 use std::path::Path;
-use torchfs_core::private_dir::replace_file;
-use torchfs_core::{ClusterId, Error, ErrorKind, IfFound, IoContext, NodeId, NodeUuid, Result};
+use torchfs_core::{ClusterId, Error, ErrorKind, IoContext, NodeId, NodeUuid, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::private_dir::replace_file;
 
 /// Version of the data directory's layout.
 pub const DATA_DIR_FORMAT: u32 = 1;

@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use torchfs_core::observe::InFlight;
+use torchfs_protocol::observe::InFlight;
 
 /// Enough for a steady median, few enough to notice within a second that a disk has become slow.
 const WRITES_REMEMBERED: usize = 64;

@@ -61,14 +61,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use torchfs_core::disk_monitor::DiskMonitor;
-use torchfs_core::integrity::pages::PageDigests;
-use torchfs_core::integrity::{ReadKey, ShardHash};
-use torchfs_core::meta::NodeLoad;
-use torchfs_core::rpc::Payload;
-use torchfs_core::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_DEADLINE};
-use torchfs_core::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
+use torchfs_protocol::disk_monitor::DiskMonitor;
+use torchfs_protocol::integrity::pages::PageDigests;
+use torchfs_protocol::integrity::{ReadKey, ShardHash};
+use torchfs_protocol::meta::NodeLoad;
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::settings::{GET_MANY_MAX, LIST_ENTRIES_MAX, SHARD_DEADLINE};
+use torchfs_protocol::shard::{KeyedRead, ShardBlocks, ShardRead, ShardStat, ShardStore};
 use tracing::warn;
 
 /// Concurrent reads that wait for the disk. NVMe reaches its full rate well below this; a spinning disk gains from
@@ -137,7 +137,7 @@ impl DiskStore {
             space,
             durable: FsyncCoordinator::default(),
             journal: Arc::new(Journal::new(settings, segments)),
-            open_shards: OpenShards::new(torchfs_core::descriptors::limit()),
+            open_shards: OpenShards::new(torchfs_protocol::descriptors::limit()),
             shard_uses: Mutex::default(),
             damage: DamagedShards::default(),
             meter: LoadMeter::default(),

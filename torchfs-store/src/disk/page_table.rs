@@ -5,10 +5,10 @@
 
 use super::format::{array_at, u32_at};
 use blake3::hazmat::ChainingValue;
-use torchfs_core::integrity::pages::{PAGE_BYTES, PAGE_ENTRY_BYTES, PAGED_SHARD_BYTES_MIN, PageDigests};
-use torchfs_core::integrity::{HASH_BYTES, block_hashes};
-use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::integrity::pages::{PAGE_BYTES, PAGE_ENTRY_BYTES, PAGED_SHARD_BYTES_MIN, PageDigests};
+use torchfs_protocol::integrity::{HASH_BYTES, block_hashes};
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 /// The magic, and the format version 1.
 const RECORD_START: &[u8; 12] = b"TFSPAGES\x01\0\0\0";

@@ -10,7 +10,8 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use torchfs_core::{Error, IfFound, IoContext, Result};
+use torchfs_core::{Error, IoContext, Result};
+use torchfs_protocol::IfFound;
 use tracing::warn;
 
 /// An open page table.

@@ -9,8 +9,8 @@ use std::io::IoSliceMut;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
-use torchfs_core::direct_io::{ALIGN_BYTES, AlignedBuffer};
 use torchfs_core::{Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::direct_io::{ALIGN_BYTES, AlignedBuffer};
 
 /// Marks lie at multiples of this, so that reads of about the same range agree on them.
 const MARK_SPACING: usize = direct::DIRECT_BYTES_MIN / 2;

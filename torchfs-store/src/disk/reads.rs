@@ -11,10 +11,10 @@ use super::pread::DiskAccess;
 use super::{DiskStore, Inner, closed};
 use futures::{StreamExt, stream};
 use std::sync::Arc;
-use torchfs_core::integrity::ReadKey;
-use torchfs_core::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, SHARD_BYTES_MAX};
-use torchfs_core::shard::{ShardBlocks, ShardRead, error_of_proven_read};
 use torchfs_core::{Error, ErrorKind, Result, ShardId};
+use torchfs_protocol::integrity::ReadKey;
+use torchfs_protocol::settings::{BLOCK_BYTES, FRAME_BYTES_MAX, SHARD_BYTES_MAX};
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, error_of_proven_read};
 
 /// Shards of one request that are read at a time.
 const SHARDS_AT_ONCE: usize = 16;

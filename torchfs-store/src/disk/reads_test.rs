@@ -11,8 +11,8 @@ use rand::{Rng, RngExt, SeedableRng};
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use torchfs_core::integrity::{block_hashes, block_hashes_len};
-use torchfs_core::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
+use torchfs_protocol::integrity::{block_hashes, block_hashes_len};
+use torchfs_protocol::settings::{BLOCK_BYTES, SHARD_BYTES_MAX};
 
 const SAMPLE_BYTES: u32 = 12_000;
 const SAMPLE: Range<u32> = 70_000..70_000 + SAMPLE_BYTES;
@@ -223,7 +223,7 @@ async fn a_bad_page_table_costs_whole_blocks_until_a_scrub() {
     let other = RandomShard::put(&store, 2, 300_001 + BLOCK_BYTES).await;
     let path = store.0.data_dir.page_table(stored.id);
     let (good, cheap) = (fs::read(&path).expect("reads"), stored.sample_cost(&store).await);
-    assert_eq!(cheap, (4 * torchfs_core::integrity::pages::PAGE_BYTES + RECORD_BYTES) as u64);
+    assert_eq!(cheap, (4 * torchfs_protocol::integrity::pages::PAGE_BYTES + RECORD_BYTES) as u64);
     // Magic, version, a hash, the checksum of a page, and that of the record.
     let flipped = [0, 8, 12, 46, RECORD_BYTES - 1].map(|at| {
         let mut bad = good.clone();

@@ -3,8 +3,8 @@
 //! The file is in `tmp/`, because releases that do not keep it current empty that directory at their start.
 
 use std::path::{Path, PathBuf};
-use torchfs_core::private_dir::{read_bounded, remove_file, replace_file};
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::private_dir::{read_bounded, remove_file, replace_file};
 use tracing::warn;
 
 const MAGIC: &str = "torchfs-usage 1";

@@ -10,9 +10,10 @@ use super::write;
 use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
-use torchfs_core::integrity::ShardHash;
-use torchfs_core::shard::ShardStat;
-use torchfs_core::{Error, IfFound, IoContext, Result, ShardId};
+use torchfs_core::{Error, IoContext, Result, ShardId};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::shard::ShardStat;
 
 /// Reads the headers of shards and records damaged ones.
 pub fn check_headers(inner: &Inner, shards: &[ShardId]) -> Result<()> {

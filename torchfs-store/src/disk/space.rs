@@ -16,8 +16,8 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::shard::node_is_full;
 use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::shard::node_is_full;
 use tracing::warn;
 
 /// Upper limit of the space kept free on the file system, which is 1 % of its size.

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use std::fs;
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::settings::BLOCK_BYTES;
-use torchfs_core::settings::SHARD_BYTES_MAX;
-use torchfs_core::shard::conformance;
 use torchfs_core::{ClusterId, NodeId, StripeId};
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::settings::BLOCK_BYTES;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::shard::conformance;
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 

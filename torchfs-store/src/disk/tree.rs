@@ -1,11 +1,11 @@
 //! The BLAKE3 tree of a shard: Merkle proofs from stored chaining values.
 //!
-//! The proofs are those of [`torchfs_core::integrity`]. With page hashes, a proof needs only the pages around its range.
+//! The proofs are those of [`torchfs_protocol::integrity`]. With page hashes, a proof needs only the pages around its range.
 
 use blake3::hazmat::{ChainingValue, HasherExt, left_subtree_len};
 use std::ops::Range;
-use torchfs_core::integrity::pages::{PAGE_BYTES, merge};
-use torchfs_core::settings::BLOCK_BYTES;
+use torchfs_protocol::integrity::pages::{PAGE_BYTES, merge};
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 fn chaining_value(offset: usize, bytes: &[u8]) -> ChainingValue {
     blake3::Hasher::new().set_input_offset(offset as u64).update(bytes).finalize_non_root()

@@ -10,11 +10,11 @@ use super::page_table_file;
 use super::space::Reservation;
 use std::fs;
 use std::path::{Path, PathBuf};
-use torchfs_core::checksum::verify_blocks;
-use torchfs_core::integrity::pages::PageDigests;
-use torchfs_core::settings::SHARD_BYTES_MAX;
-use torchfs_core::shard::damaged_shard_exists;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::checksum::verify_blocks;
+use torchfs_protocol::integrity::pages::PageDigests;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::shard::damaged_shard_exists;
 use tracing::warn;
 
 /// What a put does with a damaged file that has the name of its shard.

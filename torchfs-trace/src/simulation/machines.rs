@@ -12,8 +12,8 @@ use std::time::Duration;
 use torchfs_core::messages::size_text;
 use torchfs_core::policy::group::{OwnedShards, OwnerCandidate, Purpose, ranked_owners};
 use torchfs_core::policy::prefetch::AHEAD_PART;
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Most machines of a simulation.
 pub const MACHINES_MAX: usize = 1000;

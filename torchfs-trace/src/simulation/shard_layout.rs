@@ -1,13 +1,13 @@
 //! [`ShardLayout`]: the data shards of a dataset, as `torchfs put -r` stores it with the default erasure code.
 
 use std::ops::Range;
-use torchfs_core::integrity::HASH_BYTES;
 use torchfs_core::layout::{Profile, ShardRange, StripeShape, widen_to_chunks};
 use torchfs_core::messages::size_text;
 use torchfs_core::policy::Dataset;
-use torchfs_core::settings::{HASH_CHUNK_BYTES, PACK_BYTES_MAX};
 use torchfs_core::stripe::{PackedStripe, StripePacker, content_bytes_per_stripe};
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::integrity::HASH_BYTES;
+use torchfs_protocol::settings::{HASH_CHUNK_BYTES, PACK_BYTES_MAX};
 
 /// The largest dataset: 16 Mi full shards.
 const DATASET_BYTES_MAX: u64 = 64 << 40;

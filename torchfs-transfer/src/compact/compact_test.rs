@@ -5,10 +5,10 @@ use crate::rig_test::{create_scope, overwrite};
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::OpenOptions;
-use torchfs_core::meta::{AttrChange, SetTime};
-use torchfs_core::shard::ShardStores;
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::{AttrChange, SetTime};
+use torchfs_protocol::shard::ShardStores;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 async fn client() -> Client {
     let (meta, stores) = (Arc::new(StandaloneMetaStore::with_nodes(6)), Arc::new(MemoryStores::with_nodes(6)));

@@ -13,9 +13,10 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Profile, StripeShape};
-use torchfs_core::meta::{FileKind, NodeState, STRIPE_CONDITIONS_MAX};
 use torchfs_core::stripe::content_bytes_per_stripe;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result, StripeId};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result, StripeId};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{FileKind, NodeState, STRIPE_CONDITIONS_MAX};
 
 /// The stripes in flight take at most this part of the capacity, unless a single one is larger.
 const IN_FLIGHT_PART: u64 = 64;

@@ -5,9 +5,10 @@ use futures::future::BoxFuture;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, FileKind, Name, SnapshotState};
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind, Name, SnapshotState};
 
 pub(super) struct RecodeWalk<'a> {
     client: &'a Client,

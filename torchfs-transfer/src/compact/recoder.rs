@@ -11,9 +11,10 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use torchfs_core::client::bulk::write_packed;
 use torchfs_core::layout::{Extent, Profile, Stripe};
-use torchfs_core::meta::maintenance::MaintenanceOp;
-use torchfs_core::meta::{Attr, FileKind, Name};
-use torchfs_core::{Client, Error, ErrorKind, FileKey, IfFound, InodeId, Result};
+use torchfs_core::{Client, Error, ErrorKind, FileKey, InodeId, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::maintenance::MaintenanceOp;
+use torchfs_protocol::meta::{Attr, FileKind, Name};
 
 /// Maximum number of extents that one commit replaces.
 const EXTENTS_MAX: usize = 1024;

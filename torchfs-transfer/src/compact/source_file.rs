@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use torchfs_core::content::{FileContent, ListedStripes};
 use torchfs_core::layout::{Extent, Profile, StripeShape};
-use torchfs_core::meta::maintenance::wasted_bytes;
-use torchfs_core::meta::{Attr, DirEntry};
 use torchfs_core::{Client, ErrorKind, Result, StripeId};
+use torchfs_protocol::meta::maintenance::wasted_bytes;
+use torchfs_protocol::meta::{Attr, DirEntry};
 
 /// Content is moved if it takes this much more space than it would afterwards, in percent.
 const WASTE_PERCENT_MIN: u64 = 10;

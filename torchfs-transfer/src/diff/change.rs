@@ -1,7 +1,7 @@
 //! [`TreeChange`]: a difference between two trees.
 
 use std::path::PathBuf;
-use torchfs_core::meta::Attr;
+use torchfs_protocol::meta::Attr;
 
 /// An entry that differs between two trees.
 #[derive(Clone, Debug, PartialEq, Eq)]

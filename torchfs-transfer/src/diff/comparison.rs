@@ -7,8 +7,8 @@ use futures::future::{BoxFuture, try_join, try_join_all};
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use torchfs_core::content::FileContent;
-use torchfs_core::meta::{Attr, FileKind};
 use torchfs_core::{Client, Context, InodeId, Result};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Files whose extents one task requests at a time, on each side.
 const OPENS_MAX: usize = 32;

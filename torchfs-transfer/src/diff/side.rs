@@ -9,10 +9,10 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use torchfs_core::content::ListedStripes;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, DirEntry, Listing, Name};
 use torchfs_core::namespace::{Namespace, TreePage, TreePages, TreeRoot};
 use torchfs_core::{Context, RemotePath, Result};
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, DirEntry, Listing, Name};
 
 /// Pages that wait for the comparison. As many as a walk requests at a time, so that it can request the next ones.
 const PAGES_AHEAD_MAX: usize = 8;

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use torchfs_core::cache::Cache;
 use torchfs_core::content::{FileContent, ORIGIN_PART_BYTES};
-use torchfs_core::shard::fault::Fault;
 use torchfs_core::{BatchEntry, Client, ErrorKind, OpenOptions, Result};
 use torchfs_objects::checksum::ChecksumAlgorithm::{self, Crc32c, Sha256};
 use torchfs_objects::checksum::ObjectChecksum;
 use torchfs_objects::testing::{MockResponse, MockServer};
 use torchfs_objects::{Access, ObjectInfo, ObjectSource};
+use torchfs_protocol::shard::fault::Fault;
 
 const SIZE: u64 = 2 * ORIGIN_PART_BYTES + 5;
 

@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::content::ORIGIN_PART_BYTES;
-use torchfs_core::meta::{DirEntry, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::{LazySource, ObjectInfo, ObjectSource};
+use torchfs_protocol::meta::{DirEntry, FileKind, Name};
 
 /// An entry with this name in the root would hide the control files of a mount.
 pub const CONTROL_DIRECTORY: &str = ".torchfs";
@@ -23,7 +23,6 @@ pub const CONTROL_DIRECTORY: &str = ".torchfs";
 /// Imports the objects of `source` lazily into the root, or only `object`, and removes all other files. Each object that
 /// is not excluded becomes a file. `progress.files` counts them. Returns the name and the error of those whose reads fail.
 /// Fails for an object that cannot be a file, or if none can be read.
-#[doc(hidden)]
 pub fn import_listing<'a>(
     client: &'a Client,
     source: &'a ObjectSource,

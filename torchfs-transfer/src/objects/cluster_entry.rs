@@ -7,9 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::meta::{DirEntry, FileKind, Name};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{DirEntry, FileKind, Name};
 
 /// An entry of a directory in the cluster.
 #[derive(Debug)]

@@ -10,10 +10,10 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use torchfs_core::meta::Name;
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{Context, Error, ErrorKind, InodeId, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::meta::Name;
 
 /// A step of the comparison. `there` is the entry of the cluster with the same name, of any kind.
 #[derive(Debug)]

@@ -30,10 +30,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::{Semaphore, mpsc};
 use torchfs_core::client::bulk::StreamRoom;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{DirEntry, FileKind, Name, NewInode, NewKind};
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::meta::{DirEntry, FileKind, Name, NewInode, NewKind};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Fetched files that may wait for the packer.
 pub const FETCHED_MAX: usize = 32;

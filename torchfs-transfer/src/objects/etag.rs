@@ -3,10 +3,10 @@
 //! Its value is the modification time of the copy, a space, and the ETag. So a write to the file invalidates it.
 
 use std::time::SystemTime;
-use torchfs_core::meta::{Attr, FileKind, Timestamp, XattrName};
 use torchfs_core::namespace::Namespace;
 use torchfs_core::{ErrorKind, Result};
 use torchfs_objects::ObjectInfo;
+use torchfs_protocol::meta::{Attr, FileKind, Timestamp, XattrName};
 
 const ETAG_XATTR: &str = "user.torchfs.etag";
 

@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use std::cmp::Ordering;
 use std::iter::{once, successors};
 use std::sync::Arc;
-use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectTarget, ObjectUrl};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Listed objects whose prefixes are checked concurrently. The transport limits their requests.
 const CHECKED_OBJECTS_MAX: usize = 1000;

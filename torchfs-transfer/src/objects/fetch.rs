@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::io::StreamReader;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{DirEntry, OriginObjectId};
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::{CHECKSUM_ATTEMPTS_MAX, ObjectInfo, ObjectSource};
+use torchfs_protocol::meta::{DirEntry, OriginObjectId};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Fetches small objects into memory, and stores large ones in stripes of their own.
 #[derive(Debug)]

@@ -5,9 +5,9 @@
 //! name.
 
 use std::collections::VecDeque;
-use torchfs_core::meta::Name;
 use torchfs_core::{Error, ErrorKind, Result};
 use torchfs_objects::ObjectInfo;
+use torchfs_protocol::meta::Name;
 
 /// Tools put a word into the object of a directory: the console of Google has written "placeholder".
 const PLACEHOLDER_BYTES_MAX: u64 = 64;

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use torchfs_core::meta::{AttrChange, FileKind, SetTime, Timestamp};
 use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy, TestServer};
 use torchfs_objects::{ObjectInfo, ObjectSource, ObjectTarget};
 use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{AttrChange, FileKind, SetTime, Timestamp};
 use torchfs_protocol::meta::{MetaQuery, MetaStore, QueryReply};
 
 /// Content by relative path.

@@ -8,10 +8,10 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, try_join_all};
 use std::collections::hash_map::{Entry, HashMap};
 use tokio::sync::{Mutex, OnceCell};
-use torchfs_core::meta::{DirEntry, OriginObjectId};
 use torchfs_core::namespace::{TreePage, TreePages, TreeRoot};
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, RemotePath, Result};
 use torchfs_objects::{ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::{DirEntry, OriginObjectId};
 
 /// The inodes and paths of the files that need an object, by its [location].
 type LazyFileTable = ScratchTable<str, Vec<(InodeId, String)>>;

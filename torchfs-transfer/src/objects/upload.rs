@@ -26,10 +26,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
 use torchfs_core::content::FileContent;
-use torchfs_core::meta::{Attr, FileKind};
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result, Version};
 use torchfs_objects::{ObjectInfo, ObjectTarget};
+use torchfs_protocol::meta::{Attr, FileKind};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// The version of a file whose content has not changed since its creation.
 const FIRST_VERSION: Version = Version(1);

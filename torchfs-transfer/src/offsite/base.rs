@@ -3,8 +3,8 @@
 use super::walk::{ManifestWalk, WalkHashes};
 use crate::scratch::ScratchTable;
 use crate::sharing::LayoutKey;
-use torchfs_core::meta::{ContentHash, NewKind, SnapshotInfo};
 use torchfs_core::{Client, InodeId, Result};
+use torchfs_protocol::meta::{ContentHash, NewKind, SnapshotInfo};
 
 pub struct BaseSnapshot {
     /// A frozen file for each hash and size.

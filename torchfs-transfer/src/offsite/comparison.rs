@@ -12,8 +12,8 @@ use crate::walk::OwnerPolicy;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
-use torchfs_core::meta::{Attr, AttrChange, FROZEN_HASHES_MAX, MetaOp, NewKind, SetTime, SnapshotOp, XattrMode};
 use torchfs_core::{Client, InodeId, Result};
+use torchfs_protocol::meta::{Attr, AttrChange, FROZEN_HASHES_MAX, MetaOp, NewKind, SetTime, SnapshotOp, XattrMode};
 
 /// What makes a tree equal to a manifest.
 pub struct ReceivePlan {

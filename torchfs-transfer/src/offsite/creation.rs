@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use torchfs_core::client::SortedEntry;
-use torchfs_core::meta::Name;
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::Name;
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 pub struct ManifestCreation<'a> {
     pub client: &'a Client,

@@ -8,8 +8,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use torchfs_core::client::digest_record;
-use torchfs_core::meta::{ContentHash, NewInode, NewKind};
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::meta::{ContentHash, NewInode, NewKind};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestEntry {

@@ -31,11 +31,11 @@ use nesting::refuse_other_exports;
 use serde::{Deserialize, Serialize};
 use std::mem::take;
 use std::sync::Arc;
-use torchfs_core::meta::{ContentHash, FROZEN_HASHES_MAX, SnapshotOp};
-use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
 use torchfs_objects::ObjectTarget;
+use torchfs_protocol::meta::{ContentHash, FROZEN_HASHES_MAX, SnapshotOp};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
+use torchfs_protocol::text::printable;
 use writer::{ExportItem, ExportOutcome, ExportWriter};
 
 /// The limit of S3, Google and Azure, with the prefix.

@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::task::JoinSet;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part};
 use torchfs_core::layout::Profile;
-use torchfs_core::settings::BLOCK_BYTES;
 use torchfs_core::stripe::content_bytes_per_stripe;
 use torchfs_core::{Client, Result};
+use torchfs_protocol::settings::BLOCK_BYTES;
 
 static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 

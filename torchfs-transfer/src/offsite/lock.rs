@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_core::meta::{Attr, AttrChange, FileKind, LockMode, Name, SetTime};
-use torchfs_core::settings::LOCK_EXPIRY;
-use torchfs_core::{Client, Error, ErrorKind, File, IfFound, InodeId, OpenOptions, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, File, InodeId, OpenOptions, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, LockMode, Name, SetTime};
+use torchfs_protocol::settings::LOCK_EXPIRY;
 
 pub const LOCK_NAME: &str = ".torchfs-upload-receive-0000000000000000";
 

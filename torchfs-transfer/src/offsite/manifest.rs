@@ -10,10 +10,10 @@ use blake3::{Hash, Hasher};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Read, Write};
-use torchfs_core::meta::{Name, check_snapshot_message};
-use torchfs_core::settings::DIRECTORY_DEPTH_MAX;
-use torchfs_core::text::printable;
 use torchfs_core::{Context, Error, ErrorKind, IoContext, Result};
+use torchfs_protocol::meta::{Name, check_snapshot_message};
+use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
+use torchfs_protocol::text::printable;
 
 const VERSION: u32 = 1;
 

@@ -6,9 +6,9 @@ use blake3::Hash;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use torchfs_core::meta::{NewInode, NewKind, Timestamp, XattrName};
-use torchfs_core::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX, XATTR_BYTES_MAX};
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::meta::{NewInode, NewKind, Timestamp, XattrName};
+use torchfs_protocol::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX, XATTR_BYTES_MAX};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct VersionLine {

@@ -6,9 +6,9 @@ use crate::rig_test::TransferRig;
 use crate::{MANIFEST_KEY, ReceiveOptions, SnapshotSender, receive_snapshot};
 use std::io::{Read, Seek};
 use std::path::Path;
-use torchfs_core::meta::{NewKind, XattrName};
 use torchfs_core::{DigestOptions, ErrorKind, Result};
 use torchfs_corpus::Corpus;
+use torchfs_protocol::meta::{NewKind, XattrName};
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/export-1");
 

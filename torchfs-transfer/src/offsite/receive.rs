@@ -26,10 +26,11 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use target::ReceiveTarget;
 use torchfs_core::client::SnapshotLineage;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, SnapshotInfo, SnapshotOp};
-use torchfs_core::text::printable;
-use torchfs_core::{Client, Context, DigestOptions, Error, ErrorKind, IfFound, InodeId, Result, SnapshotOptions};
+use torchfs_core::{Client, Context, DigestOptions, Error, ErrorKind, InodeId, Result, SnapshotOptions};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, SnapshotInfo, SnapshotOp};
+use torchfs_protocol::text::printable;
 
 /// Options of [`receive_snapshot`].
 #[derive(Clone, Debug, Default)]

@@ -5,8 +5,8 @@ use crate::rig_test::{TransferRig, bytes};
 use crate::{ReceiveOptions, SnapshotSender, SnapshotSyncReport, index_snapshot, receive_snapshot};
 use std::sync::Arc;
 use torchfs_core::data::{SampleSet, Sampler, Source};
-use torchfs_core::meta::Quota;
 use torchfs_core::{Client, ErrorKind, RemotePath, Result};
+use torchfs_protocol::meta::Quota;
 
 async fn site_with_data() -> TransferRig {
     let rig = TransferRig::new().await;

@@ -1,8 +1,8 @@
 //! [`SnapshotSyncReport`]: the result of exporting or receiving a snapshot.
 
 use crate::sync::report::SyncReport;
-use torchfs_core::meta::SnapshotInfo;
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::meta::SnapshotInfo;
 
 /// A transfer stops after so many damaged files.
 const DAMAGED_FILES_MAX: usize = 1000;

@@ -21,9 +21,10 @@ use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
 use torchfs_core::client::SortedEntry;
 use torchfs_core::content::FileContent;
-use torchfs_core::meta::SnapshotOp;
-use torchfs_core::{Client, Context, Error, ErrorKind, IfFound, IoContext, RemotePath, Result};
+use torchfs_core::{Client, Context, Error, ErrorKind, IoContext, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::SnapshotOp;
 
 const LOCAL_READ_BYTES: u64 = 2 << 20;
 

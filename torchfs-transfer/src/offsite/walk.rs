@@ -14,8 +14,8 @@ use std::sync::Arc;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::client::{SortedEntry, SortedWalk};
 use torchfs_core::content::{FileContent, ListedStripes};
-use torchfs_core::meta::{Attr, ContentHash, DirEntry, FileKind, Name};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::meta::{Attr, ContentHash, DirEntry, FileKind, Name};
 
 /// Which files get their hashes, besides the empty ones.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,8 @@ use crate::exclusions::Exclusions;
 use crate::op_queue::is_of_the_cluster;
 use std::path::{Path, PathBuf};
 use torchfs_core::client::{Disposal, TreeRemoval};
-use torchfs_core::meta::{Attr, DirEntry, FileKind};
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind};
 
 /// Removes entries with everything below them. Excluded entries and snapshots stay, with the directories that lead to
 /// them.

@@ -22,10 +22,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc::{Receiver, Sender};
-use torchfs_core::meta::{AttrChange, DirEntry, FileKind, MetaOp, Name, NewKind, SetTime, XattrMode};
 use torchfs_core::namespace::Namespace;
-use torchfs_core::settings::BATCH_OPS_MAX;
 use torchfs_core::{Client, Context, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{AttrChange, DirEntry, FileKind, MetaOp, Name, NewKind, SetTime, XattrMode};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Entries of the source that are compared at a time.
 const ENTRIES_AT_ONCE: usize = 1024;

@@ -19,9 +19,9 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::meta::publish::is_staging_name;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, Name, NewKind};
 use torchfs_core::{Client, Error, InodeId, Result};
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, Name, NewKind};
 
 /// Local entries that are compared with one page. Tests have less, so that their small directories need several.
 const LOCAL_ENTRIES_MAX: usize = if cfg!(test) { 64 } else { 8192 };

@@ -5,7 +5,7 @@ use crate::local_tree::FileId;
 use crate::scratch::ScratchTable;
 use crate::xattr::Xattrs;
 use torchfs_core::Result;
-use torchfs_core::meta::{Name, NewInode, NewKind};
+use torchfs_protocol::meta::{Name, NewInode, NewKind};
 
 /// An entry of a directory, reduced to what a sync compares.
 #[derive(Clone, Debug, PartialEq, Eq)]

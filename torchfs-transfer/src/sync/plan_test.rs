@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Timestamp;
+use torchfs_protocol::meta::Timestamp;
 
 const COMPARED: ComparedAttributes = ComparedAttributes { mode_mask: 0o755, has_owner: true };
 
@@ -108,7 +108,7 @@ fn inode() -> impl Strategy<Value = ModelInode> {
     let xattrs = prop_oneof![4 => Just(false), 1 => Just(true)];
     (kind, 0u64..2, 0i64..2, prop_oneof![Just(0o755), Just(0o644)], 0u32..2, xattrs).prop_map(
         |(kind, size, mtime, mode, uid, has_xattrs)| {
-            let label = (torchfs_core::meta::XattrName::new("user.a").expect("a name"), b"b".to_vec());
+            let label = (torchfs_protocol::meta::XattrName::new("user.a").expect("a name"), b"b".to_vec());
             // Without content, size and time of a directory or link are the same everywhere. The mode of a link counts
             // nowhere.
             let is_file = kind == NewKind::File;

@@ -3,8 +3,8 @@
 use super::plan::{EntryChange, ListedEntry, ReplacedEntry};
 use crate::report::TreeReport;
 use std::path::{Path, PathBuf};
-use torchfs_core::meta::NewKind;
 use torchfs_core::{Error, ErrorKind};
+use torchfs_protocol::meta::NewKind;
 
 /// The result of a sync.
 #[derive(Debug, Default)]

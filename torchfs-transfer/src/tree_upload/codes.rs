@@ -7,9 +7,10 @@ use crate::scratch::ScratchTable;
 use crate::walk::{EntryContent, InodeSlot, SourceEntry, WalkEvent};
 use serde::{Deserialize, Serialize};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{FileKind, Name, NewKind};
 use torchfs_core::stripe::StripePacker;
-use torchfs_core::{IfFound, InodeId, Result};
+use torchfs_core::{InodeId, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{FileKind, Name, NewKind};
 
 /// So many files wait for their code at a time.
 const WEAKER_MAX: usize = 4096;

@@ -6,11 +6,12 @@ use crate::options::ExistingPermissions;
 use crate::sharing::layout_key;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_core::Result;
 use torchfs_core::client::bulk::replace_entries;
-use torchfs_core::meta::publish::PublishOp;
-use torchfs_core::meta::{Attr, MetaOp, NewKind, OpReply};
 use torchfs_core::namespace::Namespace;
-use torchfs_core::{IfFound, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::publish::PublishOp;
+use torchfs_protocol::meta::{Attr, MetaOp, NewKind, OpReply};
 
 /// A batch of operations with its replies.
 pub(super) type BatchReply = (Vec<PendingOp>, Result<Vec<Result<OpReply>>>);

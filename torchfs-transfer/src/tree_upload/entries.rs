@@ -10,8 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
-use torchfs_core::meta::{AttrChange, ContentChange, IfExists, NewKind, OriginObject};
 use torchfs_core::{Error, InodeId, Result};
+use torchfs_protocol::meta::{AttrChange, ContentChange, IfExists, NewKind, OriginObject};
 
 /// Sources in the cluster that one task locates, and their bytes. Small lazy files among them fill stripes together.
 const LOCATED_FILES_MAX: usize = 1024;

@@ -5,8 +5,9 @@
 use super::TreeUpload;
 use crate::walk::{EntryContent, SourceEntry, WalkEvent};
 use torchfs_core::client::bulk::{ROOM_CHECK_BYTES_MIN, RoomNeed, STORAGE_CHECK_BYTES_MIN, check_room, replaced_bytes};
-use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Context, ErrorKind, IfFound, InodeId, Result};
+use torchfs_core::{Context, ErrorKind, InodeId, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// What a copy knows about its space.
 #[derive(Debug)]

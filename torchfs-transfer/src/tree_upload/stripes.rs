@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use torchfs_core::client::bulk::WrittenContent;
 use torchfs_core::layout::Stripe;
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::content_bytes_per_stripe;
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Files with more pieces than this are not packed, because their operations would be large and delay small ones.
 const PACKED_PIECES_MAX: usize = 64;

@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent, write_part, write_parts};
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::{Extent, Profile, StripeShape};
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::stripe::{PackedFile, PackedStripe, StripePacker};
 use torchfs_core::{Client, Error, InodeId, Result};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Files that are compared with their member at a time.
 const COMPARISONS_AT_ONCE: usize = 64;

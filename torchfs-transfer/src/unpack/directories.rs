@@ -7,9 +7,9 @@ use crate::scratch::{ScratchList, ScratchTable, TableMark};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
-use torchfs_core::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind, SetTime};
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, IfExists, Name, NewInode, NewKind, SetTime};
+use torchfs_protocol::text::printable;
 
 /// Concurrent requests to metadata. The client batches those that change something.
 pub const REQUESTS_AT_ONCE: usize = 128;

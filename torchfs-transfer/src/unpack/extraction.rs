@@ -24,9 +24,9 @@ use torchfs_core::client::bulk::{
 };
 use torchfs_core::content::FileContent;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewKind};
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewKind};
+use torchfs_protocol::text::printable;
 
 /// Members of stored archives that are read at a time. Each holds up to a stripe in memory.
 const STORED_COMPARISONS_AT_ONCE: usize = 16;

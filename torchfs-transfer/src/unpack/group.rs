@@ -14,10 +14,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::mpsc;
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{NewInode, NewKind};
-use torchfs_core::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX};
 use torchfs_core::stripe::content_bytes_per_stripe;
 use torchfs_core::{Client, Error, ErrorKind, Progress, Result};
+use torchfs_protocol::meta::{NewInode, NewKind};
+use torchfs_protocol::settings::{FILE_BYTES_MAX, PATH_BYTES_MAX};
 
 /// Members of a group: enough for several concurrent batches of metadata.
 const MEMBERS_MAX: usize = 8192;

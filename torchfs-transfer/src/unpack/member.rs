@@ -5,9 +5,9 @@ use tokio::sync::mpsc;
 use torchfs_core::InodeId;
 pub use torchfs_core::archive::tar_members::{MemberHeader, MemberKind};
 use torchfs_core::client::bulk::{ContentPart, WrittenContent};
-use torchfs_core::meta::{Name, NewInode, NewKind};
-use torchfs_core::settings::PATH_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result};
+use torchfs_protocol::meta::{Name, NewInode, NewKind};
+use torchfs_protocol::settings::PATH_BYTES_MAX;
 
 /// An entry to create.
 #[derive(Debug)]

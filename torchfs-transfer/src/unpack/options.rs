@@ -6,8 +6,8 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use torchfs_core::text::printable;
 use torchfs_core::{Progress, RemotePath};
+use torchfs_protocol::text::printable;
 
 /// Endings that are removed from the name of an archive: at most one of each row, in this order.
 const ENDINGS: [&[&str]; 2] =

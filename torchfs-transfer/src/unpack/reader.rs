@@ -14,8 +14,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Error, ErrorKind, IoContext, Progress, Result};
+use torchfs_protocol::text::printable;
 
 /// The buffer behind a pipe or a decompressor.
 const BUFFER_BYTES: usize = 128 << 10;

@@ -8,7 +8,7 @@ use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use torchfs_core::process_limit::ProcessLimit;
+use torchfs_protocol::process_limit::ProcessLimit;
 
 /// The windows get this part of the process's limit. The rest is for stripes and other programs.
 const LIMIT_PART: u64 = 2;

@@ -2,8 +2,8 @@
 
 use oem_cp::code_table::DECODING_TABLE_CP_MAP;
 use std::str::FromStr;
-use torchfs_core::text::printable;
 use torchfs_core::{Error, ErrorKind};
+use torchfs_protocol::text::printable;
 
 /// An encoding of names, parsed from a code page such as `cp932` or `850`, or from a name such as `shift_jis` or `gbk`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use crate::cluster::Machines;
 use std::collections::{BTreeMap, BTreeSet};
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::NodeRecord;
 use torchfs_core::{Client, NodeId};
+use torchfs_protocol::meta::NodeRecord;
 
 /// Number of files that are written to a healthy cluster.
 const FILES: usize = 10;

@@ -2,8 +2,8 @@
 
 use crate::committed::CommittedState;
 use std::sync::Arc;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::{NodeId, ShardId};
+use torchfs_protocol::integrity::ShardHash;
 use torchfs_simulation::disk::DeletionObserver;
 use torchfs_simulation::trace::Trace;
 

@@ -4,7 +4,7 @@ use crate::cluster::{Machines, scrub_all};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::Client;
-use torchfs_core::meta::NodeState;
+use torchfs_protocol::meta::NodeState;
 
 /// How long repair may take.
 const REPAIR_DEADLINE: Duration = Duration::from_secs(900);

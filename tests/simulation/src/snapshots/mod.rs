@@ -20,8 +20,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::SnapshotState;
 use torchfs_core::{Client, InodeId};
+use torchfs_protocol::meta::SnapshotState;
 use turmoil::Sim;
 
 /// Number of storage nodes: one for each shard, and one that is lost.

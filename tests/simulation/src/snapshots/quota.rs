@@ -6,8 +6,9 @@ use rand::RngExt;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::Quota;
-use torchfs_core::{Client, IfFound, Result};
+use torchfs_core::{Client, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::Quota;
 
 /// The directory with the quota.
 pub const LIMITED: &str = "/limited";

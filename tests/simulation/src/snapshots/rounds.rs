@@ -17,9 +17,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use torchfs_core::meta::{ClusterMap, FileKind, NodeState, SnapshotTotals};
 use torchfs_core::namespace::WalkEntry;
-use torchfs_core::{BatchEntry, Client, DigestOptions, Error, ErrorKind, IfFound, Result, StripeId, UploadOptions};
+use torchfs_core::{BatchEntry, Client, DigestOptions, Error, ErrorKind, Result, StripeId, UploadOptions};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{ClusterMap, FileKind, NodeState, SnapshotTotals};
 use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 /// Each round makes a snapshot, and removes one. Rounds continue until all required events have happened.

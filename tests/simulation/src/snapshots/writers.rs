@@ -9,8 +9,8 @@ use rand::seq::IteratorRandom;
 use std::ops::Range;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::SnapshotState;
 use torchfs_core::{Client, Context, ErrorKind, Result};
+use torchfs_protocol::meta::SnapshotState;
 use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 /// Number of names for files in a directory. They are few, so that renames replace files.

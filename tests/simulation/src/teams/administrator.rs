@@ -10,14 +10,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
 use torchfs_core::content::origin_record;
-use torchfs_core::meta::{
-    DeferredOp, IfExists, Name, NewInode, NewKind, NodeState, OriginObject, Quota, SnapshotState,
-};
-use torchfs_core::rpc::join;
-use torchfs_core::security::{ClientAccess, KnownCluster, Role, TokenGrant, TokenId};
 use torchfs_core::{Client, Result};
 use torchfs_objects::testing::MockHub;
 use torchfs_objects::{ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::{
+    DeferredOp, IfExists, Name, NewInode, NewKind, NodeState, OriginObject, Quota, SnapshotState,
+};
+use torchfs_protocol::rpc::join;
+use torchfs_protocol::security::{ClientAccess, KnownCluster, Role, TokenGrant, TokenId};
 
 /// By then, the disks must be empty. The timers of the simulated cluster take a minute together.
 const FREEING_DEADLINE: Duration = Duration::from_secs(90);

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
-use torchfs_core::meta::FileKind;
 use torchfs_core::{Client, Error, ErrorKind, OpenOptions, Result};
+use torchfs_protocol::meta::FileKind;
 
 /// The directories of a team. Only the first has write-back; the last has snapshots, and so no lazy files.
 pub const DIRECTORIES: [&str; 3] = ["queued", "direct", "direct/versioned"];

@@ -3,7 +3,7 @@
 //! Only that client changes these files. After a crash or a failed call, it begins another history with other names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use torchfs_core::meta::Attr;
+use torchfs_protocol::meta::Attr;
 
 const FILE_MODE: u32 = 0o644;
 const DIRECTORY_MODE: u32 = 0o755;

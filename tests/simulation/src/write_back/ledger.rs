@@ -14,11 +14,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use torchfs_core::meta::{Attr, DirEntry, FileKind, MetaQuery, QueryReply, WRITE_BACK_INODE};
-use torchfs_core::settings::LIST_ENTRIES_MAX;
 use torchfs_core::{ClientId, Error, ErrorKind, InodeId, Result, WriteBackStats};
 use torchfs_meta::kv::KvRead;
 use torchfs_meta::state;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, MetaQuery, QueryReply, WRITE_BACK_INODE};
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
 /// The directory with write-back, and one without.
 pub const MARKED: &str = "/marked";

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use torchfs_core::meta::NodeState;
 use torchfs_core::{Client, Error, ErrorKind, Result};
+use torchfs_protocol::meta::NodeState;
 use turmoil::Sim;
 use workload::{SHARED_DIRECTORIES, WriteBackWorkload, shared_directory, wait_until};
 

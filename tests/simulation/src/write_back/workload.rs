@@ -11,8 +11,9 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::{Attr, AttrChange};
-use torchfs_core::{Client, Error, ErrorKind, File, IfFound, OpenOptions, Result};
+use torchfs_core::{Client, Error, ErrorKind, File, OpenOptions, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, AttrChange};
 
 /// Number of directories with names for which all clients compete, and of the names in each.
 pub const SHARED_DIRECTORIES: u32 = 4;

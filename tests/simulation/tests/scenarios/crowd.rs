@@ -13,13 +13,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{FORMAT_LEVEL, FeatureAnswer, FeatureQuery, IfExists, MetaOp};
-use torchfs_core::settings::{BATCH_OPS_MAX, LEASE_IDLE};
 use torchfs_core::{BatchEntry, Client, ErrorKind, InodeId, UploadOptions};
 use torchfs_meta::MetaSettings;
 use torchfs_protocol::ClusterId;
+use torchfs_protocol::meta::{FORMAT_LEVEL, FeatureAnswer, FeatureQuery, IfExists, MetaOp};
 use torchfs_protocol::rpc::join;
 use torchfs_protocol::security::{CertificateAuthority, ClientAccess, Keyring, KnownCluster, Role, TokenGrant};
+use torchfs_protocol::settings::{BATCH_OPS_MAX, LEASE_IDLE};
 
 const PROFILE: Profile = Profile { data: 1, parity: 1, ..Profile::DEFAULT };
 

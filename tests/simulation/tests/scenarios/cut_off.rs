@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::data::{SampleSet, Sampler, Source};
 use torchfs_core::layout::Profile;
-use torchfs_core::settings::{LEASE, META_DEADLINE};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::settings::{LEASE, META_DEADLINE};
 
 const PROFILE: Profile = Profile { data: 1, parity: 1, ..Profile::DEFAULT };
 

@@ -8,9 +8,9 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use torchfs_core::layout::{Profile, Stripe, StripeShape};
-use torchfs_core::meta::{MetaQuery, QueryReply};
 use torchfs_core::{Client, ErrorKind, InodeId, StripeId};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{MetaQuery, QueryReply};
 use torchfs_transfer::put_stream;
 
 const MIB: usize = 1 << 20;

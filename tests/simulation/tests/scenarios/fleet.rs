@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{self, HealthReport, Verdict};
-use torchfs_core::meta::{FORMAT_LEVEL, NodeState};
 use torchfs_core::{Client, NodeId};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{FORMAT_LEVEL, NodeState};
 use torchfs_store::{Capacity, StoreConfig, StoreNode};
 
 pub const REPAIR_AFTER: Duration = Duration::from_secs(20);

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::Instant;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{FORMAT_LEVEL, Quota};
 use torchfs_core::{Client, ErrorKind, UploadOptions};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{FORMAT_LEVEL, Quota};
 
 const MIB: usize = 1 << 20;
 
@@ -47,7 +47,7 @@ fn a_removed_snapshot_gives_way_before_deleted_files() {
         client.create_snapshot("/busy", "v1").await.expect("builds");
         let old = client.stat("/busy/old").await.expect("is there").ino;
         client.unlink("/busy/old").await.expect("removes");
-        client.meta().apply_for_done(torchfs_core::meta::MetaOp::DropVersions(vec![old])).await.expect("drops");
+        client.meta().apply_for_done(torchfs_protocol::meta::MetaOp::DropVersions(vec![old])).await.expect("drops");
         tokio::time::sleep(Duration::from_secs(15)).await;
 
         client.remove_snapshot("/busy@v1").await.expect("removes");

@@ -13,7 +13,6 @@ use torchfs_core::cache::Cache;
 use torchfs_core::client::bulk::{ContentPart, write_part};
 use torchfs_core::client::{DatasetView, IndexOrder};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{AttrChange, FeatureOp, SnapshotOp};
 use torchfs_core::policy::OrderName;
 use torchfs_core::snapshot_index::{Selection, SelectionKind};
 use torchfs_core::{
@@ -21,6 +20,7 @@ use torchfs_core::{
     UserCredentials,
 };
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_protocol::meta::{AttrChange, FeatureOp, SnapshotOp};
 use torchfs_transfer::{CompactOptions, Progress, compact_tree, index_snapshot, remove_snapshot_index};
 
 const PROFILE: Profile = Profile { data: 2, parity: 1, ..Profile::DEFAULT };

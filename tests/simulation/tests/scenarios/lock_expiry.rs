@@ -4,9 +4,9 @@ use crate::cluster::{PATIENCE, TestCluster, until};
 use crate::seeded::scenario;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::{ContentChange, FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner};
 use torchfs_core::{Client, ErrorKind, InodeId, Result};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{ContentChange, FileLock, LOCK_END_MAX, LockAction, LockMode, LockOwner};
 
 const EXPIRY: Duration = Duration::from_secs(3);
 

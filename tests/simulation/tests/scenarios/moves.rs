@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::maintenance::confirming_transfer;
-use torchfs_core::meta::{FORMAT_LEVEL, MembersReply, MembersRequest};
 use torchfs_core::{Client, ErrorKind, InodeId, MetaId, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_protocol::meta::maintenance::confirming_transfer;
+use torchfs_protocol::meta::{FORMAT_LEVEL, MembersReply, MembersRequest};
 use torchfs_transfer::{CompactOptions, Progress, RecodeReport, TreeOptions, compact_tree, copy_tree, recode_tree};
 
 const FILE_BYTES: usize = 256 << 10;

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::MembersRequest;
 use torchfs_core::{Client, DigestOptions, ErrorKind, InodeId, MetaId, NodeId};
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_protocol::meta::MembersRequest;
 use torchfs_transfer::{CompactOptions, Progress, compact_tree};
 
 const FILE_BYTES: usize = 3_000_000;

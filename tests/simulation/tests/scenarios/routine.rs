@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::FORMAT_LEVEL;
 use torchfs_core::{Client, SnapshotOptions, UploadOptions};
 use torchfs_meta::MetaSettings;
 use torchfs_protocol::MetaId;
+use torchfs_protocol::meta::FORMAT_LEVEL;
 use torchfs_transfer::{CompactReport, compact_if_due};
 
 const FILES: usize = 200;

@@ -6,11 +6,13 @@ use crate::network::cut_off;
 use crate::seeded::scenario;
 use std::time::Duration;
 use tokio::time::{Instant, advance, sleep};
-use torchfs_core::meta::{FeatureAnswer, FeatureQuery, IfExists, MetaOp, SnapshotAnswer, SnapshotQuery, SnapshotState};
-use torchfs_core::meta::{NewInode, NewKind};
-use torchfs_core::settings::{BATCH_OPS_MAX, META_ATTEMPT_DEADLINE};
 use torchfs_core::{MetaId, SnapshotOptions};
 use torchfs_meta::{MetaNode, MetaSettings, state};
+use torchfs_protocol::meta::{
+    FeatureAnswer, FeatureQuery, IfExists, MetaOp, SnapshotAnswer, SnapshotQuery, SnapshotState,
+};
+use torchfs_protocol::meta::{NewInode, NewKind};
+use torchfs_protocol::settings::{BATCH_OPS_MAX, META_ATTEMPT_DEADLINE};
 
 const FILES: usize = 4 * BATCH_OPS_MAX;
 

@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use torchfs_core::cache::{Cache, CacheBuilder, EpochStats};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::Name;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
 use torchfs_core::{Client, EpochOrder, InodeId};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::Name;
 use torchfs_transfer::put_tree;
 
 const DIRECTORIES: usize = 3;

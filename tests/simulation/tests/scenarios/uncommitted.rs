@@ -13,21 +13,21 @@ use tokio::time::{Instant, sleep};
 use torchfs_core::admin::{TokenOptions, create_token_with, revoke_token};
 use torchfs_core::client::bulk::{EntryCreation, NameOccupant, create_entries};
 use torchfs_core::layout::{Extent, Profile, StripeShape};
-use torchfs_core::meta::{
-    Allocate, Allocation, Command, ContentChange, FORMAT_LEVEL, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply,
-    IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind, QueryReply,
-    Quota, Watch, WatchAnswer,
-};
-use torchfs_core::settings::BATCH_OPS_MAX;
-use torchfs_core::shard::memory::{MemoryStore, MemoryStores};
 use torchfs_core::{Client, ErrorKind, InodeId, NodeId, Result, StripeId, UploadOptions};
 use torchfs_meta::MetaSettings;
 use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_protocol::ClusterId;
+use torchfs_protocol::meta::{
+    Allocate, Allocation, Command, ContentChange, FORMAT_LEVEL, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply,
+    IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind, QueryReply,
+    Quota, Watch, WatchAnswer,
+};
 use torchfs_protocol::rpc::join;
 use torchfs_protocol::security::{
     CertificateAuthority, ClientAccess, Keyring, KnownCluster, Role, TokenGrant, TokenId,
 };
+use torchfs_protocol::settings::BATCH_OPS_MAX;
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
 use torchfs_transfer::{CompactOptions, Progress, TreeOptions, compact_tree, copy_tree, recode_tree};
 
 const MIB: usize = 1 << 20;

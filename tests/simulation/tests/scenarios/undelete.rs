@@ -7,9 +7,9 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
-use torchfs_core::meta::FORMAT_LEVEL;
 use torchfs_core::{Client, ErrorKind};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::FORMAT_LEVEL;
 
 /// Longer than the pause that separates two deletions.
 const PAUSE: Duration = Duration::from_secs(11);

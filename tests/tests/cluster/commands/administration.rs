@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 use torchfs_core::ClusterId;
-use torchfs_core::security::{CertificateAuthority, Keyring, KnownCluster};
+use torchfs_protocol::security::{CertificateAuthority, Keyring, KnownCluster};
 use torchfs_tests::{CommandOutput, fuse_or_skip, reserve_ports, run, run_with_input, wait_until};
 
 fn json(text: &str) -> Value {

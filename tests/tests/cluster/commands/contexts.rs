@@ -5,7 +5,7 @@ use super::{CliFixture, torchfs};
 use std::path::Path;
 use std::process::Command;
 use torchfs_core::ClusterId;
-use torchfs_core::security::Keyring;
+use torchfs_protocol::security::Keyring;
 use torchfs_tests::{Cluster, ClusterOptions, exit, run, wait_until};
 
 /// A command in a new shell of a user with this directory of credentials.

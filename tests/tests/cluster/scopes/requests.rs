@@ -10,25 +10,25 @@ use serde::Serialize;
 use std::sync::Arc;
 use torchfs_core::admin::{self, TokenOptions};
 use torchfs_core::layout::{Profile, Stripe};
-use torchfs_core::meta::maintenance::{MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
-use torchfs_core::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
-use torchfs_core::meta::{
+use torchfs_core::namespace::as_publication;
+use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, MetaId, NodeId, Result};
+use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest};
+use torchfs_protocol::meta::maintenance::{MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
+use torchfs_protocol::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
+use torchfs_protocol::meta::{
     Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash, DeferredOp,
     FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest, LockAction,
     MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord,
     OpenFilesReport, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode,
     SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
 };
-use torchfs_core::namespace::as_publication;
-use torchfs_core::rpc::{
+use torchfs_protocol::rpc::{
     Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peer_report_of, renew,
     suspect_stripes,
 };
-use torchfs_core::security::{
+use torchfs_protocol::security::{
     AuthorityPem, JoinRequest, NewToken, PendingKey, Role, SecurityOp, TokenDescription, TokenGrant, TokenId,
 };
-use torchfs_core::{Client, ClientId, Error, ErrorKind, InodeId, MetaId, NodeId, Result};
-use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupRequest};
 use torchfs_tests::wait_until_ok;
 
 /// What a request can end with.
@@ -557,7 +557,7 @@ fn feature_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Reque
                 source: Some(name(at.marker)),
                 label: "v3".to_owned(),
                 parent_path: at.path.to_owned(),
-                details: torchfs_core::meta::SnapshotDetails::default(),
+                details: torchfs_protocol::meta::SnapshotDetails::default(),
             })),
         ],
         Snapshot(SnapshotOp::Clear(_)) => [(NOWHERE, Snapshot(SnapshotOp::Clear(at.snapshot)))],

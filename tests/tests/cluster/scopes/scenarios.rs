@@ -6,15 +6,15 @@ use super::{
 use std::fmt::Debug;
 use std::time::SystemTime;
 use torchfs_core::admin::{self, TokenOptions};
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::layout::Stripe;
-use torchfs_core::meta::{
+use torchfs_core::{Client, ErrorKind, InodeId, Result, Version};
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::meta::{
     Attr, ChangedObject, ContentChange, DeferredOp, FeatureOp, LeaseRequest, LockAction, MetaOp, OpReply, Quota,
     QuotaRoom, RenameMode, SequenceStep, SnapshotOp, Watch,
 };
-use torchfs_core::rpc::renew;
-use torchfs_core::security::{ClientAccess, TokenGrant};
-use torchfs_core::{Client, ErrorKind, InodeId, Result, Version};
+use torchfs_protocol::rpc::renew;
+use torchfs_protocol::security::{ClientAccess, TokenGrant};
 use torchfs_tests::{Cluster, wait_until_ok};
 
 /// Each directory has a `file` with 7 bytes of its own.

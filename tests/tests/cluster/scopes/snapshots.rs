@@ -4,7 +4,7 @@ use super::{DELEGATION, ino, start};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::process::Stdio;
-use torchfs_core::meta::{FeatureOp, MetaSession, SnapshotState};
+use torchfs_protocol::meta::{FeatureOp, MetaSession, SnapshotState};
 use torchfs_tests::{CREDENTIALS, run, wait_until_ok};
 
 /// The exit code for "permission denied".

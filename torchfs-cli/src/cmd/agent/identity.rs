@@ -6,7 +6,7 @@ use crate::exit::CommandResult;
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::path::{Path, PathBuf, absolute};
-use torchfs_core::security::Keyring;
+use torchfs_protocol::security::Keyring;
 
 /// Variables with these beginnings choose keys or servers of providers, also for programs such as `aws`. The Python
 /// package has the same list in `_client/program.py`.

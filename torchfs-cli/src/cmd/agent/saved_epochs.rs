@@ -11,8 +11,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use torchfs_agent::AgentDirectory;
 use torchfs_core::cache::{EpochRow, EpochStats};
-use torchfs_core::meta::Timestamp;
 use torchfs_core::{Client, ClusterId, config};
+use torchfs_protocol::meta::Timestamp;
 
 /// Schedulers kill the agent with its job, so it also saves while it runs.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);

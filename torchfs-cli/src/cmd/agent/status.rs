@@ -9,8 +9,9 @@ use std::io::Write;
 use std::path::Path;
 use torchfs_agent::AgentDirectory;
 use torchfs_core::client::unsaved_writes;
-use torchfs_core::text::shell_quoted;
-use torchfs_core::{config, private_dir};
+use torchfs_core::config;
+use torchfs_protocol::private_dir;
+use torchfs_protocol::text::shell_quoted;
 
 pub async fn status(as_json: bool) -> CommandResult {
     let (own, mut results, mut agents) = (AgentDirectory::of_user()?, BatchResult::new("agent"), Vec::new());

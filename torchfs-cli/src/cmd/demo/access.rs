@@ -8,11 +8,11 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
-use torchfs_core::blocking::blocking;
 use torchfs_core::cache::Cache;
 use torchfs_core::{Client, IoContext, Result};
 use torchfs_fuse::{MountOptions, MountSession, mount};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::blocking::blocking;
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 

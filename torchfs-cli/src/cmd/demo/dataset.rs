@@ -8,8 +8,8 @@ use crate::output::{counted, size_text};
 use std::io;
 use std::path::{Path, PathBuf};
 use tokio_util::sync::CancellationToken;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::{Context, IoContext};
+use torchfs_protocol::integrity::ShardHash;
 use walkdir::WalkDir;
 
 /// Bytes per hash.

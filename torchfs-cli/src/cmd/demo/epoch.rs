@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use torchfs_core::integrity::ShardHash;
 use torchfs_core::traffic::TrafficStats;
 use torchfs_core::{Client, EpochOrder, Error, ErrorKind, PathList, Result};
 use torchfs_local::LocalCluster;
+use torchfs_protocol::integrity::ShardHash;
 use torchfs_transfer::Progress;
 
 /// Number of reader threads, like the workers of a data loader.

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use torchfs_core::IoContext;
-use torchfs_core::blocking::blocking;
+use torchfs_protocol::blocking::blocking;
 use walkdir::{DirEntry, WalkDir};
 
 const TMPFS_MAGIC: FsWord = 0x0102_1994;

@@ -6,7 +6,7 @@ use super::page_cache::is_in_memory;
 use crate::exit::{BatchResult, CommandError, CommandResult, Exit};
 use crate::output::{self, count_text, counted, micros_text, size_text};
 use std::io::{self, Write};
-use torchfs_core::meta::Status;
+use torchfs_protocol::meta::Status;
 
 /// Maximum number of listed errors.
 const NAMED_MAX: usize = 10;

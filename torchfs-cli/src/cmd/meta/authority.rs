@@ -7,11 +7,12 @@ use crate::cmd::metrics::set_waiting_for;
 use crate::exit::{CommandError, CommandResult};
 use std::io::IsTerminal;
 use tokio::net::TcpListener;
-use torchfs_core::security::{CertificateAuthority, JoinSecret, Keyring, KnownCluster};
-use torchfs_core::text::shell_quoted;
-use torchfs_core::{Client, Error, Result, private_dir};
+use torchfs_core::{Client, Error, Result};
 use torchfs_meta::bootstrap::{self, ObtainedAuthority};
 use torchfs_meta::{MetaConfig, MetaNode, authority};
+use torchfs_protocol::private_dir;
+use torchfs_protocol::security::{CertificateAuthority, JoinSecret, Keyring, KnownCluster};
+use torchfs_protocol::text::shell_quoted;
 
 /// Returns the authority of a new node; `None` if the cluster uses no certificates, or if the data directory has it.
 pub async fn obtain(

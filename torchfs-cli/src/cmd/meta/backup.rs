@@ -8,8 +8,8 @@ use crate::progress::ProgressDisplay;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use torchfs_core::admin;
-use torchfs_core::text::shell_quoted;
 use torchfs_meta::backup::{self, RestoredNode};
+use torchfs_protocol::text::shell_quoted;
 use torchfs_transfer::Progress;
 
 pub async fn save(global: &GlobalArgs, file: &Path) -> CommandResult {

@@ -7,9 +7,9 @@ use crate::exit::{CommandError, CommandResult};
 use crate::output::{self, count_text, json, printable, table};
 use serde::Serialize;
 use torchfs_core::admin;
-use torchfs_core::meta::MetaMember;
-use torchfs_core::security::TokenGrant;
-use torchfs_core::text::shell_quoted;
+use torchfs_protocol::meta::MetaMember;
+use torchfs_protocol::security::TokenGrant;
+use torchfs_protocol::text::shell_quoted;
 
 /// An element of `meta ls --json`.
 #[derive(Debug, Serialize)]

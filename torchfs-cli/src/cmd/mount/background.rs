@@ -19,8 +19,8 @@ use tokio::process::{Child, Command};
 use torchfs_core::IoContext;
 use torchfs_core::cache::check_entries;
 use torchfs_core::config::bucket_dir;
-use torchfs_core::private_dir::make_private;
-use torchfs_core::settings::META_DEADLINE;
+use torchfs_protocol::private_dir::make_private;
+use torchfs_protocol::settings::META_DEADLINE;
 
 /// Reported by the serving process when the mount is usable.
 const USABLE: &str = "usable\n";

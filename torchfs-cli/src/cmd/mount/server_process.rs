@@ -14,7 +14,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
-use torchfs_core::process_limit::memory_kills_file;
+use torchfs_protocol::process_limit::memory_kills_file;
 
 /// Tells a server the id of its keeper and, after a space, the descriptor of its link.
 pub const KEEPER_VARIABLE: &str = "TORCHFS_MOUNT_KEEPER";

@@ -20,15 +20,15 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use torchfs_core::blocking::blocking;
 use torchfs_core::cache::{Cache, CacheLock};
 use torchfs_core::client::Takeover;
 use torchfs_core::config::bucket_dir;
-use torchfs_core::metrics::MOUNT_RESTARTS;
-use torchfs_core::rpc::PeerKind;
 use torchfs_core::{Client, ClientBuilder, IoContext, Result};
 use torchfs_fuse::{KeptDevices, KeptMount, MountJournal, MountOptions, MountSession, mount, mount_ahead, mount_kept};
 use torchfs_local::LocalBucket;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::metrics::MOUNT_RESTARTS;
+use torchfs_protocol::rpc::PeerKind;
 
 /// After this time without an answer of the cluster, the file system is mounted without it.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use torchfs_core::IoContext;
-use torchfs_core::blocking::blocking;
 use torchfs_fuse::{JOURNAL_FORMATS, keeper_address, runtime_dir};
+use torchfs_protocol::blocking::blocking;
 
 /// Longer than the old server waits for its files, and the keeper for the new one.
 const UPGRADE_DEADLINE: Duration = Duration::from_secs(12 * 60);

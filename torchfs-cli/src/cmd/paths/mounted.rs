@@ -13,7 +13,7 @@ use torchfs_core::config::local_path::real_path;
 use torchfs_core::config::mount_table::bucket_url_of;
 use torchfs_core::config::{MountedDirectory, mount_of, mounted_directories};
 use torchfs_core::namespace::may_be_pattern;
-use torchfs_core::text::shell_quoted;
+use torchfs_protocol::text::shell_quoted;
 
 /// A path in a mount on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_trace::simulation::AnnouncementPolicy;
 use torchfs_trace::simulation::machines::{MachineSettings, MachinesEpochReport, simulate_machines};
 use torchfs_transfer::Progress;

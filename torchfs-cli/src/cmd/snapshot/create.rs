@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::meta::SnapshotInfo;
 use torchfs_core::{Client, ErrorKind, SnapshotOptions};
+use torchfs_protocol::meta::SnapshotInfo;
 use torchfs_transfer::snapshot_paths::split_label;
 use torchfs_transfer::{IndexReport, Progress, index_large_snapshot, index_snapshot, links_out_of};
 

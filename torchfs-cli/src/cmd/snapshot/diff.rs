@@ -12,7 +12,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::meta::FileKind;
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::snapshot_paths::{live_path, split_label};
 use torchfs_transfer::{Progress, TreeChange, TreeChangeKind, diff_trees};
 

@@ -7,7 +7,7 @@ use crate::output::{counted, json, size_text};
 use crate::progress::ProgressDisplay;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::meta::SnapshotInfo;
+use torchfs_protocol::meta::SnapshotInfo;
 use torchfs_transfer::{IndexReport, Progress, index_snapshot, remove_snapshot_index};
 
 pub async fn run(global: &GlobalArgs, args: &SnapshotIndexArgs, is_json: bool) -> CommandResult {

@@ -10,7 +10,7 @@ use crate::progress::ProgressDisplay;
 use crate::signal::StopSignals;
 use std::ffi::OsString;
 use torchfs_core::Client;
-use torchfs_core::meta::FileKind;
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::{ObjectReport, RestoreOptions, RestoreTarget, choose_restore_target, restore_snapshot_outcome};
 
 pub async fn run(

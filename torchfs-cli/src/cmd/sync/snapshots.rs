@@ -6,8 +6,9 @@ use crate::cmd::paths::find_path;
 use crate::exit::{CommandError, CommandResult};
 use crate::output::json;
 use serde::Serialize;
-use torchfs_core::{Client, ErrorKind, IfFound};
+use torchfs_core::{Client, ErrorKind};
 use torchfs_objects::ObjectSource;
+use torchfs_protocol::IfFound;
 use torchfs_transfer::snapshot_paths::split_label;
 use torchfs_transfer::{
     EXPORT_MARKER_KEY, MANIFEST_KEY, ReceiveOptions, SnapshotSender, SnapshotSyncReport, SyncOptions, receive_snapshot,

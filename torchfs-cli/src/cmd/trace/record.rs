@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
-use torchfs_core::text::shell_quoted;
 use torchfs_core::{ErrorKind, IoContext};
+use torchfs_protocol::text::shell_quoted;
 
 /// Bytes per read.
 const BUFFER_BYTES: usize = 256 * 1024;

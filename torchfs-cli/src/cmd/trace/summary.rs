@@ -8,7 +8,7 @@ use crate::output::{self, count_text, json, micros_text, printable, size_text, t
 use std::cmp::Reverse;
 use std::io::{self, Write};
 use torchfs_core::IoContext;
-use torchfs_core::meta::Timestamp;
+use torchfs_protocol::meta::Timestamp;
 use torchfs_trace::{OpenedFile, TraceSummary, TracedOpen};
 
 pub async fn run(args: TraceSummaryArgs) -> CommandResult {

@@ -10,10 +10,10 @@ use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use torchfs_core::meta::FileKind;
 use torchfs_core::namespace::may_be_pattern;
 use torchfs_core::{Client, ErrorKind, config};
 use torchfs_objects::{ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::FileKind;
 use torchfs_transfer::{ArchiveSource, CompressedSource};
 
 /// What the form of an argument and this machine say about it.

@@ -7,7 +7,7 @@ use crate::cmd::status::{
 use crate::exit::{CommandError, Exit};
 use crate::output::{count_text, counted, size_text};
 use torchfs_core::admin::{HealthFindings, HealthReport, MachineSummary, StorageNode, Verdict};
-use torchfs_core::meta::{MetaStatus, NodeState};
+use torchfs_protocol::meta::{MetaStatus, NodeState};
 
 /// Number of clients, or of cache groups, in a table.
 const ROWS_MAX: usize = 100;

@@ -5,9 +5,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
-use torchfs_core::meta::Name;
-use torchfs_core::text_file::decode_text;
 use torchfs_core::{IoContext, RemotePath};
+use torchfs_protocol::meta::Name;
+use torchfs_protocol::text_file::decode_text;
 
 /// Limits of a key in a file. Nothing slows down guessing, so a key must be long.
 const KEY_BYTES_MIN: usize = 16;

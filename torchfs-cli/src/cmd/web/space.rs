@@ -9,9 +9,9 @@ use futures::{StreamExt, stream};
 use std::cmp::Reverse;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use torchfs_core::meta::{DirEntry, FileKind, QuotaUsage};
 use torchfs_core::namespace::TreeUsage;
 use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::meta::{DirEntry, FileKind, QuotaUsage};
 
 /// Number of subdirectories, or of quotas, in a table.
 const ROWS_MAX: usize = 100;

@@ -3,10 +3,10 @@
 use super::affected_file;
 use serde::Serialize;
 use torchfs_core::admin::{AffectedFile, HealthFindings, HealthReport, ListedClient, StopCheck, StorageNode, Verdict};
-use torchfs_core::group::{CacheGroupInfo, CacheNode};
-use torchfs_core::meta::maintenance::PeerLoad;
-use torchfs_core::meta::{DelegationHolder, MetaStatus, RepairStatus, StorageMachine};
-use torchfs_core::rpc::{ConnectedClient, PeerKind};
+use torchfs_protocol::group::{CacheGroupInfo, CacheNode};
+use torchfs_protocol::meta::maintenance::PeerLoad;
+use torchfs_protocol::meta::{DelegationHolder, MetaStatus, RepairStatus, StorageMachine};
+use torchfs_protocol::rpc::{ConnectedClient, PeerKind};
 
 /// `status --json`.
 pub fn status(report: &HealthReport, affected: Option<&[AffectedFile]>) -> impl Serialize {

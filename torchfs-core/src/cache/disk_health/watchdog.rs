@@ -4,11 +4,11 @@
 //! works in a runtime without timers. It runs only while there are calls.
 
 use super::DiskHealth;
-use crate::blocking::blocking;
 use crate::error::{Error, ErrorKind, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::blocking::blocking;
 
 /// A call hangs after so many ticks. Unlike a clock, they stand still while the process is stopped.
 const DEADLINE_TICKS: u64 = 15;

@@ -7,9 +7,9 @@ use super::ledger::{Ledger, RegionLayout};
 use super::open_file;
 use super::page_table::{PageState, PageTable, bucket_count};
 use crate::error::{IoContext, Result};
-use crate::private_dir::list;
 use std::fs::File;
 use std::path::Path;
+use torchfs_protocol::private_dir::list;
 
 /// Each costs a miss one more read.
 const EARLIER_TABLES_MAX: usize = 3;

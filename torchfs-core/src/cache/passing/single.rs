@@ -3,7 +3,6 @@
 use super::plan::GroupPlan;
 use super::writes::GroupWrite;
 use super::{PassingGroup, PassingSource};
-use crate::buffer_pool;
 use crate::cache::inflight::FetchedRange;
 use crate::cache::store::{AdmissionPriority, GroupPurpose, WantedGroup, WantedRange};
 use crate::cache::{ByteSource, Cache, Shared};
@@ -15,6 +14,7 @@ use futures::{FutureExt, StreamExt};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use torchfs_protocol::buffer_pool;
 
 /// Most concurrent fetches for the gaps of one range.
 const GAPS_AT_A_TIME: usize = 16;

@@ -6,11 +6,11 @@ use crate::cache::entry_file::Removal;
 use crate::cache::index_file::MEMBER_BYTES_MAX;
 use crate::cache::inflight::{FetchSender, FetchedRange};
 use crate::cache::{RoomFor, Shared};
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Pages that have their space. Other readers wait for their fetch, and get them from memory until this is dropped.
 pub(super) struct AdmittedPages {

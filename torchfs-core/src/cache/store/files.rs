@@ -13,12 +13,12 @@ use crate::cache::{CACHED_FILE_BYTES_MAX, Index, RoomFor, SMALL_FILE_BYTES_MAX, 
 use crate::ids::FileKey;
 use crate::policy::eviction::NextUse;
 use crate::policy::{DataFile, InsertCause};
-use crate::serial::SerialGuard;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::serial::SerialGuard;
 
 /// An entry takes memory for its whole length. So ranges get no further entries once all are this many times the limit.
 const SPARSENESS_MAX: u64 = 256;

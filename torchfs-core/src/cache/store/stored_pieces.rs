@@ -5,7 +5,6 @@
 use super::{WantedGroup, WantedPiece};
 use crate::cache::checksums::CheckedSpan;
 use crate::cache::chunks::PAGE_BYTES;
-use crate::direct_io::AlignedBuffer;
 use crate::ids::FileKey;
 use bytes::Bytes;
 use rustix::fs::Advice;
@@ -13,6 +12,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use torchfs_protocol::direct_io::AlignedBuffer;
 
 /// A run stays in the buffer as it was read if at most this part of it is not wanted. Otherwise its pieces are copied there.
 const SURPLUS_PART: u64 = 8;

@@ -17,9 +17,7 @@ use crate::client::tables::found::FoundFile;
 use crate::content::RangeReader;
 use crate::error::{Context, Error, Result};
 use crate::namespace::{Namespace, shown};
-use crate::patience::Patience;
 use crate::stripe::StripeIo;
-use crate::waits::note_read;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use reader::{EntrySource, LocatedEntry};
@@ -28,6 +26,8 @@ use shared_pieces::SharedPieces;
 use std::any::Any;
 use std::ops::{Deref, Range};
 use std::sync::{Arc, OnceLock, Weak};
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::waits::note_read;
 
 /// The parts of a client that batches, indexes and orders read from.
 #[derive(Debug)]

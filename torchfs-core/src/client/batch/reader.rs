@@ -3,7 +3,6 @@
 //! Entries are read in groups. A group whose bytes are all in memory needs no task, and any other group needs one.
 
 use super::{ReadSources, SourcesGuard};
-use crate::buffer_pool;
 use crate::cache::{AdmissionPriority, CachedFile, WantedRange};
 use crate::client::batch::shared_pieces::PieceClaim;
 use crate::client::records::{PrefetchedRecord, ReadTurn};
@@ -11,8 +10,6 @@ use crate::client::tables::file::{SharedFetches, SharingFile, fetch_ranges, shar
 use crate::client::tables::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::integrity::FileHash;
-use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
@@ -23,6 +20,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// Most bytes of a group: one full shard.
 const GROUP_BYTES_MAX: u64 = 4 << 20;

@@ -2,12 +2,12 @@
 
 use crate::content::{FileContent, ListedStripes};
 use crate::error::{ErrorKind, Result};
-use crate::meta::{Attr, FileKind, Name};
 use crate::namespace::Namespace;
-use crate::settings::PATH_BYTES_MAX;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
+use torchfs_protocol::meta::{Attr, FileKind, Name};
+use torchfs_protocol::settings::PATH_BYTES_MAX;
 
 /// A directory is listed if a batch has so many whole files of it, and one of so many of its entries. Each file would
 /// otherwise cost two requests.

@@ -2,13 +2,13 @@
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::{ExpectedEntry, FilePublication, PublishOp};
-use crate::meta::{Attr, DeferredOp, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
 use crate::namespace::{Namespace, staging_name};
-use crate::settings::BATCH_OPS_MAX;
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, stream};
 use std::sync::atomic::{AtomicBool, Ordering};
+use torchfs_protocol::meta::publish::{ExpectedEntry, FilePublication, PublishOp};
+use torchfs_protocol::meta::{Attr, DeferredOp, FileKind, IfExists, MetaOp, Name, NewKind, RenameMode};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Batches in flight.
 const BATCHES_AT_A_TIME: usize = 4;

@@ -29,7 +29,6 @@ impl Client {
 
     /// A clone for one upload. The cluster retains what is written with its [stripes](Client::stripes). When it and its
     /// clones are dropped, the stripes that were not committed are freed.
-    #[doc(hidden)]
     pub fn for_upload(&self) -> Client {
         Client { upload_stripes: Some(self.inner.stripes.with_new_owner()), ..self.clone() }
     }

@@ -7,8 +7,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
 use crate::messages::size_text;
-use crate::meta::{Attr, NodeState, quota_exceeded};
 use futures::future::BoxFuture;
+use torchfs_protocol::meta::{Attr, NodeState, quota_exceeded};
 
 /// Less is sent without a question. If it is refused, little is lost.
 pub const ROOM_CHECK_BYTES_MIN: u64 = 8 << 20;

@@ -4,9 +4,9 @@ use super::WrittenContent;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, StripeShape};
-use crate::waits::WaitCause;
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use torchfs_protocol::waits::WaitCause;
 
 /// Content of unknown length on its way to storage nodes. The caller limits the stripes in flight. Dropping it cancels them.
 #[derive(Debug)]

@@ -10,14 +10,14 @@ use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{StripeId, Version};
 use crate::layout::{Extent, ExtentMap, Profile, Stripe};
-use crate::meta::{Attr, ContentChange, MetaOp, SetTime, Timestamp};
 use crate::stripe::StripeIo;
-use crate::waits::{WaitCause, waiting_for};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::meta::{Attr, ContentChange, MetaOp, SetTime, Timestamp};
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// Periodic commits are merged only this long after the last change. Metadata keeps the ctime of a file only if it is
 /// less than a minute old.

@@ -12,7 +12,6 @@ use crate::content::Location;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId};
 use crate::layout::Stripe;
-use crate::settings::GARBAGE_GRACE;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -21,12 +20,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use torchfs_protocol::settings::GARBAGE_GRACE;
 
 /// Maximum time that an open file relies on stripes of another file. It leaves enough time to copy many gigabytes.
 pub(super) const BORROWED_AGE_MAX: Duration = Duration::from_secs(GARBAGE_GRACE.as_secs() / 4);
 
 /// Uncommitted ranges of a file, in a form that outlives this process. The journal of a mount stores their encoding.
-#[doc(hidden)]
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CopyRecord(Vec<(Range<u64>, CopiedContent)>);
 
@@ -89,10 +88,12 @@ impl File {
         let exposed: BTreeSet<_> = stripes.into_iter().zip(are_wider).filter_map(|(id, is)| is.then_some(id)).collect();
         Ok(pieces.extract_if(.., |piece| partly_used_stripe(piece).is_some_and(|id| exposed.contains(&id))).collect())
     }
+}
 
+#[doc(hidden)]
+impl File {
     /// Describes what a copy has put into a range of this file, without a request to storage. `None` if that has more
     /// than `staged_bytes_max` in the staging area, or stripes that only this process keeps alive.
-    #[doc(hidden)]
     pub fn record_copy(&self, range: Range<u64>, staged_bytes_max: u64) -> BoxFuture<'_, Result<Option<CopyRecord>>> {
         Box::pin(async move {
             let pieces = self.open.state().overlay.within(range);
@@ -117,7 +118,6 @@ impl File {
     }
 
     /// Repeats the copy of an earlier process. The commit fails if its stripes have been deleted since.
-    #[doc(hidden)]
     pub fn repeat_copy(&self, record: CopyRecord) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             for (range, content) in record.0 {

@@ -5,12 +5,12 @@ use super::shared::{DeferredAttrs, LastCommit, SharedFile};
 use crate::client::{File, Vfs};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::publish::{FailedSave, PublishOp};
-use crate::meta::{Attr, AttrChange, MetaOp, SetTime, Timestamp};
 use crate::namespace::Namespace;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::meta::publish::{FailedSave, PublishOp};
+use torchfs_protocol::meta::{Attr, AttrChange, MetaOp, SetTime, Timestamp};
 
 /// Attributes wait this long for the commit.
 const DEFERRAL_MAX: Duration = Duration::from_millis(500);

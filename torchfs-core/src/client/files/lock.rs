@@ -3,10 +3,10 @@
 use super::File;
 use super::shared::OpenLock;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::{Attr, FileLock, LockAction, LockMode};
 use crate::namespace::FILE_HANDLE;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
+use torchfs_protocol::meta::{Attr, FileLock, LockAction, LockMode};
 
 impl File {
     /// Waits for a lock on the whole file. Reads then show what its previous holder has written.

@@ -33,12 +33,8 @@ use crate::cache::{CHUNK_BYTES, CachedFile, UncachedFile};
 use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, Version};
-use crate::meta::Attr;
 use crate::namespace::shown;
 use crate::policy::DataFile;
-use crate::security::TokenId;
-use crate::settings::FILE_BYTES_MAX;
-use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use open_writer::OpenWriter;
@@ -47,6 +43,10 @@ use prefetched::OrderedOpen;
 use shared::{OpenLock, SharedFile};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
+use torchfs_protocol::meta::Attr;
+use torchfs_protocol::security::TokenId;
+use torchfs_protocol::settings::FILE_BYTES_MAX;
+use torchfs_protocol::waits::note_read;
 
 /// An open file. Cheap to clone. All opens of one inode through one [`Client`] share the same content: the newest
 /// version that the client knows, with its uncommitted writes. A later open or [`Client::refresh`] may find a newer
@@ -194,21 +194,6 @@ impl File {
         })
     }
 
-    /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the check for space to the commit.
-    #[doc(hidden)]
-    pub fn write_mapped(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            self.check_change(offset.checked_add(data.len() as u64))?;
-            self.stage(offset, data, PreferredStorage::Disk).await
-        })
-    }
-
-    /// Repeats a write from the journal of a mount. It was admitted before, and needs no space on the local disk.
-    #[doc(hidden)]
-    pub fn repeat_write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.stage(offset, data, PreferredStorage::Memory))
-    }
-
     /// Records that written bytes are lost: the kernel drops pages of a memory mapping that it cannot write back. A
     /// commit would mix old and new pages. Therefore each commit fails with `error` until the file is truncated to 0
     /// bytes or all its handles are closed.
@@ -227,12 +212,6 @@ impl File {
             self.client.home().finish(self.forget_losses()).await;
         }
         Ok(())
-    }
-
-    /// Whether the only uncommitted change is a truncation of all committed bytes.
-    #[doc(hidden)]
-    pub fn is_only_emptied(&self) -> bool {
-        self.open.state().is_only_emptied()
     }
 
     /// Combines attributes from metadata with the size and times of the content that this file reads.
@@ -321,6 +300,27 @@ impl File {
         if let Some(writer) = &self.reader.writer {
             writer.abort();
         }
+    }
+}
+
+#[doc(hidden)]
+impl File {
+    /// [`File::write_at`] for mapped pages, whose errors reach no program. It leaves the check for space to the commit.
+    pub fn write_mapped(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.check_change(offset.checked_add(data.len() as u64))?;
+            self.stage(offset, data, PreferredStorage::Disk).await
+        })
+    }
+
+    /// Repeats a write from the journal of a mount. It was admitted before, and needs no space on the local disk.
+    pub fn repeat_write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.stage(offset, data, PreferredStorage::Memory))
+    }
+
+    /// Whether the only uncommitted change is a truncation of all committed bytes.
+    pub fn is_only_emptied(&self) -> bool {
+        self.open.state().is_only_emptied()
     }
 }
 

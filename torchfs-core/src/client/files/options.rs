@@ -4,8 +4,8 @@ use crate::AsPath;
 use crate::client::writing::pending_saves::SaveTarget;
 use crate::client::{Client, File, OpenMode};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::meta::{IfExists, NewKind};
 use crate::namespace::{plain, shown};
+use torchfs_protocol::meta::{IfExists, NewKind};
 
 /// Options for opening a file, with the meaning of [`std::fs::OpenOptions`]. A file that is open for writing can also
 /// be read.

@@ -7,11 +7,11 @@
 use super::shared::SharedFile;
 use crate::client::{Client, File, Inner, OpenMode};
 use crate::gather::GROUP_MAX;
-use crate::meta::Attr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::meta::Attr;
 
 /// Files that are committed at a time: the number that can share one stripe and one metadata request.
 const COMMITS_MAX: usize = GROUP_MAX;

@@ -1,19 +1,19 @@
 //! Reads of an open file from the entries that orders hold in memory.
 
 use super::File;
-use crate::buffer_pool;
 use crate::cache::{ByteSource, whole_bytes_max};
 use crate::client::records::{PrefetchedRecord, ReadTurn, WeakRecord};
 use crate::content::{FileContent, Provenance};
 use crate::error::Result;
 use crate::policy::{DataFile, OrderPosition};
-use crate::waits::{WaitCause, waiting_for};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// After so many bytes that no order has prefetched, the reader gets readahead again: it copies the file, or a long range.
 const UNANNOUNCED_BYTES_MAX: u64 = 4 << 20;
@@ -31,6 +31,7 @@ fn data_file(base: &FileContent) -> Option<DataFile> {
     (base.provenance == Provenance::Cluster).then(|| DataFile { key: base.key(), bytes: base.attr.size })
 }
 
+#[doc(hidden)]
 impl File {
     /// The whole content of a version, while the order that has expected this open keeps it.
     pub(in crate::client) fn prefetched(&self, base: &FileContent) -> Option<PrefetchedRecord> {
@@ -38,7 +39,6 @@ impl File {
     }
 
     /// Where an announced order had the file when [reading began](File::begin_reading), if that was in its turn.
-    #[doc(hidden)]
     pub fn order_position(&self) -> Option<OrderPosition> {
         match self.reader.ordered.get() {
             Some(open) => open.position.clone(),
@@ -47,7 +47,6 @@ impl File {
     }
 
     /// Counts the whole file as read: its reader gets pages that [`Vfs::with_content`](crate::client::Vfs::with_content) has provided.
-    #[doc(hidden)]
     pub fn count_as_read(&self) {
         let base = self.latest();
         match self.prefetched(&base) {

@@ -2,21 +2,21 @@
 
 use super::File;
 use super::shared::OpenFileState;
-use crate::blocking::blocking;
-use crate::buffer_pool;
 use crate::cache::{ByteSource, CachedFile, UncachedFile};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::content::{FileContent, Provenance, StoredVersion};
 use crate::error::Result;
-use crate::settings::META_DEADLINE;
 use crate::stripe::StripeIo;
-use crate::waits::{WaitCause, note_read};
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::timeout;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::settings::META_DEADLINE;
+use torchfs_protocol::waits::{WaitCause, note_read};
 
 /// Pieces of one read that are fetched at a time.
 const PIECES_AT_A_TIME: usize = 8;

@@ -2,12 +2,12 @@
 
 use super::File;
 use super::shared::{OpenFileState, RecoveryCopy};
-use crate::blocking::blocking;
 use crate::client::recovery::record::{RecoveryRecord, time_and_pid};
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::error::Error;
 use crate::ids::ClusterId;
 use crate::layout::Stripe;
+use torchfs_protocol::blocking::blocking;
 
 impl File {
     /// Saves uncommitted writes on the local disk after a commit failed with `why`. Does nothing without a cache

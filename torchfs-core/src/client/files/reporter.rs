@@ -5,18 +5,18 @@
 //! at any time, so it is reported twice a second.
 
 use super::copy::BORROWED_AGE_MAX;
-use crate::blocking::blocking;
 use crate::client::{Client, Inner};
 use crate::ids::{InodeId, StripeId};
-use crate::meta::maintenance::USAGE_INTERVAL;
-use crate::meta::{MetaSession, OpenFilesReport};
-use crate::settings::UNLINKED_REPORT_DEADLINE;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::maintenance::USAGE_INTERVAL;
+use torchfs_protocol::meta::{MetaSession, OpenFilesReport};
+use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 
 /// Sends reports until it is dropped.
 #[derive(Debug)]

@@ -10,13 +10,13 @@ use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
 use crate::messages::size_text;
-use crate::meta::{StorageRoom, WriteRoom, quota_exceeded};
-use crate::settings::PACK_BYTES_MAX;
 use rangemap::RangeSet;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_protocol::meta::{StorageRoom, WriteRoom, quota_exceeded};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// How long a write waits for an answer; and for one that may well be a refusal, because storage was short at the last.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);

@@ -9,7 +9,6 @@ use crate::content::{FileContent, Provenance};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, StripeId, Version};
 use crate::layout::Profile;
-use crate::meta::{Attr, AttrChange, Content, FileLock, Name, SetTime, Timestamp};
 use crate::namespace::{LockTable, shown};
 use parking_lot::{Mutex, MutexGuard};
 use rangemap::RangeSet;
@@ -24,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::meta::{Attr, AttrChange, Content, FileLock, Name, SetTime, Timestamp};
 
 /// An inode that this client has open.
 #[derive(Debug)]

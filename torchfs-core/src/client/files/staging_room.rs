@@ -6,9 +6,9 @@ use super::shared::{BackgroundUploads, SharedFile};
 use crate::cache::Cache;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::staging::{Block, ROOM_BYTES_MIN};
-use crate::waits::{WaitCause, waiting_for};
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// How long a writer waits before it tries again.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);

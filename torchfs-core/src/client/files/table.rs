@@ -6,12 +6,12 @@ use crate::client::Client;
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind};
 use crate::namespace::refuse_frozen;
 use futures::future::BoxFuture;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// The open files, by inode.
 #[derive(Debug, Default)]
@@ -98,7 +98,7 @@ impl Client {
         Ok(Some(state.latest.attr.clone()))
     }
 
-    pub(in crate::client) fn open_files(&self) -> crate::serial::SerialGuard<'_, OpenFiles> {
+    pub(in crate::client) fn open_files(&self) -> torchfs_protocol::serial::SerialGuard<'_, OpenFiles> {
         self.inner.open.lock()
     }
 }

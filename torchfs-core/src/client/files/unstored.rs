@@ -9,13 +9,13 @@ use super::shared::SharedFile;
 use crate::client::{UnsavedWrite, Vfs};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::publish::{FailedSave, OLD_CONTENT_TIME, PublishOp};
-use crate::meta::{Attr, FileKind, MetaOp, Timestamp};
-use crate::settings::BATCH_OPS_MAX;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::meta::publish::{FailedSave, OLD_CONTENT_TIME, PublishOp};
+use torchfs_protocol::meta::{Attr, FileKind, MetaOp, Timestamp};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Failures that are remembered.
 const FILES_MAX: usize = 4096;
@@ -116,7 +116,6 @@ impl<'a> Vfs<'a> {
     }
 
     /// Whether [`Vfs::require_stored`] may fail for any inode.
-    #[doc(hidden)]
     pub fn has_unstored_files(self) -> bool {
         let mut files = self.client.inner.unstored.0.lock();
         files.retain(|file| file.save.counts_at(now()));
@@ -125,7 +124,6 @@ impl<'a> Vfs<'a> {
 
     /// Checks a file or directory before it gets another name. Metadata checks the marks that it has.
     /// Fails with the error of the last save of the file, or of one below the directory.
-    #[doc(hidden)]
     pub async fn require_stored(self, moved: &Attr) -> Result<()> {
         let (namespace, is_directory) = (self.client.namespace(), moved.kind == FileKind::Directory);
         let is_suspect = |file: &&UnstoredFile| (is_directory || file.ino == moved.ino) && file.save.counts_at(now());
@@ -146,7 +144,6 @@ impl<'a> Vfs<'a> {
 
     /// [`Vfs::require_stored`] for a file that is about to be copied in place of a rename. It asks metadata too.
     /// Fails with the error of the last save of the file.
-    #[doc(hidden)]
     pub fn require_unmarked(self, file: Attr) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.require_stored(&file).await?;

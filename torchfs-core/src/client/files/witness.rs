@@ -3,12 +3,11 @@
 use super::File;
 use crate::client::Vfs;
 use crate::ids::InodeId;
-use crate::meta::{MetaOp, Name, Receipt, SentOp};
 use std::fmt::Debug;
 use std::sync::Arc;
+use torchfs_protocol::meta::{MetaOp, Name, Receipt, SentOp};
 
 /// `changes` counts as [`File::uncommitted_changes`] does. A commit of only a part of a file is not reported.
-#[doc(hidden)]
 pub trait CommitWitness: Debug + Send + Sync {
     /// A commit is about to take the changes that the file has by then.
     fn commit_begins(&self, ino: InodeId);
@@ -22,22 +21,20 @@ pub trait CommitWitness: Debug + Send + Sync {
 
 impl Vfs<'_> {
     /// Does nothing if the client has a witness.
-    #[doc(hidden)]
     pub fn set_commit_witness(self, witness: &'static dyn CommitWitness) {
         self.client.inner.witness.get_or_init(|| witness);
     }
 }
 
+#[doc(hidden)]
 impl File {
     /// The number of all changes since the file was opened, unless a commit has covered them.
-    #[doc(hidden)]
     pub fn uncommitted_changes(&self) -> Option<u64> {
         let state = self.open.state();
         (state.is_dirty() || state.lost.is_some()).then_some(state.changes)
     }
 
     /// The directory and name under which this client has created the file.
-    #[doc(hidden)]
     pub fn created_as(&self) -> Option<&(InodeId, Name)> {
         self.open.name.get()
     }

@@ -2,20 +2,20 @@
 
 use super::File;
 use super::shared::{BackgroundUploads, OpenFileState, SharedFile};
-use crate::blocking::blocking;
 use crate::client::writing::UPLOAD_UNIT_BYTES;
 use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::sequential::BlockPart;
 use crate::client::writing::staging::{FILE_MEMORY_BYTES_MAX, PreferredStorage};
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::patience::Patience;
-use crate::settings::SHARD_BYTES_MAX;
 use crate::stripe::StripeIo;
-use crate::waits::WaitCause;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
+use torchfs_protocol::waits::WaitCause;
 
 /// Writes are staged in pieces of at most this size, so that the space of a long write is released gradually.
 const PIECE_BYTES_MAX: usize = 4 * 1024 * 1024;

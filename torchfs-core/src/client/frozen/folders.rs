@@ -6,19 +6,19 @@
 
 use super::view::LISTED_AT_A_TIME;
 use super::{DatasetView, FrozenDirectories};
-use crate::blocking::blocking;
 use crate::client::tables::file_table::{FileTable, FileTableBuilder, check_files, prefix_of};
 use crate::credentials::UserCredentials;
 use crate::error::Result;
 use crate::ids::InodeId;
 use crate::layout::{Extent, Stripe};
-use crate::meta::{Attr, Content, Name};
 use crate::namespace::IndexedNames;
-use crate::security::TokenId;
 use crate::snapshot_index::{IndexAttributes, Selection, SelectionKind};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Attr, Content, Name};
+use torchfs_protocol::security::TokenId;
 
 /// Most snapshots, and links into them, of one order. A lookup asks each.
 const TREES_MAX: usize = 1024;

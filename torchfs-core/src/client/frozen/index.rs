@@ -4,7 +4,6 @@
 //! reads are coalesced. The file is copied to the disk cache in the background if it is small enough, because a
 //! shuffled epoch would otherwise need a second read from storage for each sample.
 
-use crate::blocking::blocking;
 use crate::cache::ByteSource;
 use crate::cache_group::ReadIntent;
 use crate::client::batch::ReadSources;
@@ -12,10 +11,8 @@ use crate::client::tables::file::BatchFile;
 use crate::content::{FileContent, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, Content};
 use crate::recent_map::RecentMap;
 use crate::snapshot_index::{HashedRecord, IndexAttributes, IndexHead, TRAILER_BYTES, damaged, head_range};
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -23,6 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Attr, Content};
+use torchfs_protocol::waits::ReadPriority;
 
 /// Neighbouring blocks are read together, up to this many bytes.
 const READ_BYTES_MAX: u64 = 1 << 20;

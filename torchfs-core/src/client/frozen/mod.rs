@@ -12,7 +12,6 @@ mod view;
 pub(super) use folders::IndexedFolders;
 pub use view::{DatasetView, ViewRow};
 
-use crate::blocking::blocking;
 use crate::client::batch::{BatchReader, ReadSources};
 use crate::client::tables::file::BatchFile;
 use crate::client::tables::file_listing::DatasetListing;
@@ -20,10 +19,8 @@ use crate::client::tables::found::FoundFile;
 use crate::client::tables::kept::{IDLE_MAX, LastRead, trim};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{FROZEN_VERSION, FileKind};
 use crate::namespace::{Namespace, plain, shown};
 use crate::policy::DataFile;
-use crate::security::TokenId;
 use crate::snapshot_index::{IndexView, Selection, SelectionKind, TreeSummary};
 use futures::future::BoxFuture;
 use index::OpenIndex;
@@ -33,6 +30,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{FROZEN_VERSION, FileKind};
+use torchfs_protocol::security::TokenId;
 
 /// Time between two requests that ask whether the path of a bound reader still leads to its snapshot.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,7 +44,6 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(1);
 const SHARED_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// A directory in a snapshot, under one path and for one token.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct FrozenDirectory {
     /// Its path as a prefix: empty, or with a `/` at its end only.

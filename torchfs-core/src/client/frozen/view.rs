@@ -7,7 +7,6 @@
 
 use super::FrozenDirectories;
 use super::index::OpenIndex;
-use crate::blocking::blocking;
 use crate::client::batch::BatchReader;
 use crate::client::tables::file::BatchFile;
 use crate::client::tables::file_listing::DatasetListing;
@@ -15,13 +14,14 @@ use crate::client::tables::file_table::{FileTable, FileTableBuilder};
 use crate::client::tables::found::FoundFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::integrity::FileHash;
 use crate::snapshot_index::{HashedRecord, IndexRow, IndexView, RowGroup, RowPlace, SelectionKind, TextLine};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::integrity::FileHash;
 
 /// Blocks that are in memory at a time for one request.
 const BLOCKS_AT_A_TIME: usize = 2048;
@@ -36,7 +36,6 @@ pub(super) const LISTED_AT_A_TIME: u32 = 1 << 16;
 const PART_ENTRIES_MAX: usize = 1 << 22;
 
 /// Some rows below a directory of an indexed snapshot.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct DatasetView {
     /// The inode of the directory, and its path as a prefix.
@@ -59,12 +58,13 @@ struct ViewPart {
 }
 
 /// A file, or a range of an archive.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ViewRow {
     /// The path below the directory, or the name in the archive. A line has `INODE:NUMBER`.
     pub name: Vec<u8>,
+    /// Where the bytes begin in the file.
     pub offset: u64,
+    /// The number of bytes.
     pub size: u64,
     /// That of a line or member, if an index has it.
     pub(crate) hash: Option<FileHash>,

@@ -9,7 +9,6 @@ use crate::content::{CopiedPart, FetchedParts, FillMessage, OriginPart, Unstored
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, StripeId};
 use crate::layout::{Profile, Stripe};
-use crate::meta::{ContentChange, MetaOp, STRIPE_CONDITIONS_MAX};
 use crate::namespace::Namespace;
 use crate::stripe::StripeIo;
 use bytes::Bytes;
@@ -20,6 +19,7 @@ use tokio::sync::{RwLock, RwLockWriteGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::meta::{ContentChange, MetaOp, STRIPE_CONDITIONS_MAX};
 
 /// Small parts are stored when they have this [weight](OriginPart::weight). With one more part and with padding,
 /// they still fit into one stripe of the default erasure code, and their commits into one batch.

@@ -7,7 +7,6 @@ use crate::AsPath;
 use crate::content::{FileContent, FileRange, ListedStripes, OriginPart};
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::meta::{ContentChange, FileKind, MetaOp, OriginObject, OriginObjectId};
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -20,6 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use torchfs_protocol::meta::{ContentChange, FileKind, MetaOp, OriginObject, OriginObjectId};
 
 /// Files that are filled at a time: enough tiny ones for several stripes. Memory limits larger ones.
 const FILES_MAX: usize = 4096;
@@ -107,12 +107,6 @@ impl Client {
         self.vfs().open_inode(ino).await?.fill(0..u64::MAX).await
     }
 
-    /// Like [`Client::fill_file`], but a small file waits for concurrent calls, and shares a stripe with their files.
-    #[doc(hidden)]
-    pub async fn fill_packed(&self, ino: InodeId) -> Result<()> {
-        self.vfs().open_inode(ino).await?.fill_at_pace(0..u64::MAX, FillPace::Packed).await
-    }
-
     /// [Fills](File::fill) a file, or all files below a directory. Small files share stripes. After an interruption,
     /// another call fetches only the rest.
     ///
@@ -169,12 +163,6 @@ impl Client {
     pub async fn finish_filling(&self, deadline: Duration) -> bool {
         let call = async { timeout(deadline, self.content().origins().settle()).await.is_ok() };
         self.home().finish(call).await
-    }
-
-    /// The record of an object at an origin, unless no file needs it any more. Concurrent calls share queries.
-    #[doc(hidden)]
-    pub async fn origin_object(&self, id: OriginObjectId) -> Result<Option<OriginObject>> {
-        self.home().run(self.content().origins().object(id)).await
     }
 
     /// The present versions of files, for copies that share their stripes. Lazy files are filled first, all at a time.
@@ -258,6 +246,19 @@ impl Client {
         };
         let fills: Vec<_> = range.origin_parts().cloned().map(fill).collect();
         stream::iter(fills).buffer_unordered(PARTS_MAX).try_collect().await
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// Like [`Client::fill_file`], but a small file waits for concurrent calls, and shares a stripe with their files.
+    pub async fn fill_packed(&self, ino: InodeId) -> Result<()> {
+        self.vfs().open_inode(ino).await?.fill_at_pace(0..u64::MAX, FillPace::Packed).await
+    }
+
+    /// The record of an object at an origin, unless no file needs it any more. Concurrent calls share queries.
+    pub async fn origin_object(&self, id: OriginObjectId) -> Result<Option<OriginObject>> {
+        self.home().run(self.content().origins().object(id)).await
     }
 }
 

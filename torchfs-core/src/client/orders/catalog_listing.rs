@@ -5,7 +5,6 @@
 //! scope is listed from metadata. A catalog that is still valid is reused.
 
 use super::Orders;
-use crate::blocking::blocking;
 use crate::client::frozen::{FrozenDirectories, IndexedFolders};
 use crate::client::tables::catalog::source::{CatalogSource, DirectoryStamp, QUESTIONS_AT_A_TIME, Scope};
 use crate::client::tables::catalog::{Catalog, Catalogs};
@@ -13,16 +12,17 @@ use crate::client::tables::file_table::{FileTable, FileTableBuilder, check_files
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, DirEntry, FileKind};
 use crate::namespace::{Namespace, TreePages, shown};
 use crate::remote_path::RemotePath;
-use crate::settings::LIST_ENTRIES_MAX;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::sync::Mutex as AsyncMutex;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind};
+use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
 impl Orders {
     /// Returns a catalog of all files in the scope that `reader` may read. Reuses an existing catalog if nothing has

@@ -8,8 +8,6 @@ use crate::cache_group::ReadIntent;
 use crate::client::tables::catalog::Catalogs;
 use crate::content::{FileContent, FileRange, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
-use crate::settings::LEADER_SILENCE_MAX;
-use crate::waits::ReadPriority;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -18,6 +16,8 @@ use futures::{FutureExt, StreamExt, stream};
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::timeout;
+use torchfs_protocol::settings::LEADER_SILENCE_MAX;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Concurrent metadata requests per batch.
 const METADATA_REQUESTS_MAX: usize = 16;

@@ -8,7 +8,6 @@
 //! Orders only affect speed. Files that an order omits, or lists wrongly, are still read correctly.
 
 use super::Orders;
-use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::records::EntryList;
 use crate::client::records::entries::{
@@ -23,6 +22,7 @@ use crate::namespace::{plain, shown};
 use crate::policy::{ENTRIES_MAX, OrderName, Schedule};
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
 
 /// The order in which the files of an epoch will be read.
 ///

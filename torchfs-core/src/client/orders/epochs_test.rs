@@ -5,11 +5,11 @@ use crate::cache::Cache;
 use crate::client::Client;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
 use crate::ids::FileKey;
-use crate::meta::{AttrChange, ContentChange, MetaOp};
 use crate::policy::Dataset;
-use crate::shard::ShardStore;
 use std::time::Duration;
 use tempfile::TempDir;
+use torchfs_protocol::meta::{AttrChange, ContentChange, MetaOp};
+use torchfs_protocol::shard::ShardStore;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -137,7 +137,7 @@ async fn indices_count_the_files_in_the_order_of_their_paths() {
     let directory = client.stat("/data/b").await.expect("there");
     client
         .meta()
-        .link(linked.ino, directory.ino, crate::meta::Name::new("linked").expect("a name"))
+        .link(linked.ino, directory.ino, torchfs_protocol::meta::Name::new("linked").expect("a name"))
         .await
         .expect("linked");
     client.meta().forget(linked.ino);

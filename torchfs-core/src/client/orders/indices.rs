@@ -3,29 +3,33 @@
 //! A sampler already produces such indices. So a dataset is listed once, and no epoch sends or resolves a path.
 
 use super::Orders;
-use crate::blocking::blocking;
 use crate::client::records::EntryList;
 use crate::client::records::entries::{AnnouncedOrder, OrderPlace};
 use crate::client::tables::catalog::source::Scope;
 use crate::client::tables::file_listing::DatasetListing;
 use crate::credentials::UserCredentials;
 use crate::error::Result;
-use crate::integrity::FileHash;
 use crate::namespace::shown;
 use crate::policy::OrderName;
 use std::collections::BTreeSet;
 use std::ops::Range;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::integrity::FileHash;
 
 /// The order in which one reader will pass the files of a listing to [`read_batch`](crate::Client::read_batch).
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct IndexOrder {
+    /// The name that the reader's epochs share.
     pub name: OrderName,
+    /// The number of the epoch.
     pub epoch: u64,
+    /// The files that the indices refer to.
     pub listing: DatasetListing,
     /// Positions in the listing.
     pub indices: Vec<u32>,
+    /// How many workers take batches in turn.
     pub workers: usize,
+    /// The samples in one batch.
     pub batch_size: usize,
     /// Whether it is a further part of the name's last epoch.
     pub continues: bool,

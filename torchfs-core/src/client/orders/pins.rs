@@ -5,7 +5,6 @@
 //! protects their files from eviction, and fetches missing ones. A pin never makes an old version of a file readable.
 
 use super::warm::{FileListing, list};
-use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage, PinnedPath};
 use crate::client::tables::catalog::Catalogs;
 use crate::credentials::UserCredentials;
@@ -17,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::blocking;
 
 /// Maximum number of pinned paths per cache.
 const PINS_MAX: usize = 1024;

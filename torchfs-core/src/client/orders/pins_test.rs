@@ -4,8 +4,8 @@ use super::*;
 use crate::cache::Cache;
 use crate::client::test::{ClientRig, open_or_create, pattern};
 use crate::client::{Client, ClientBuilder};
-use crate::shard::fault::Fault;
 use tempfile::TempDir;
+use torchfs_protocol::shard::fault::Fault;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const FILE_BYTES: usize = 3000;

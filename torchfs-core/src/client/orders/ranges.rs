@@ -5,7 +5,6 @@
 //! instead of listing their directories.
 
 use super::Orders;
-use crate::blocking::blocking;
 use crate::client::records::entries::{AnnouncedOrder, PathList};
 use crate::client::records::{EntryList, RecordOrder, too_many};
 use crate::client::tables::file::{BatchFile, LOOKUPS_AT_A_TIME};
@@ -17,6 +16,7 @@ use crate::policy::DataFile;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::future::ready;
+use torchfs_protocol::blocking::blocking;
 
 /// Stands for a path without a regular file. No range lies in it.
 const NO_FILE: DataFile = DataFile { key: FileKey::new(u64::MAX, 0), bytes: 0 };

@@ -5,7 +5,6 @@
 //! and evicts by it. "Where an order waits" in docs/internals/cache.md has all rules.
 
 use super::Orders;
-use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::client::batch::ReadSources;
 use crate::client::records::entries::{AnnouncedOrder, OrderPlace, check_epoch};
@@ -15,6 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::policy::{OrderName, Schedule};
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
 
 /// An order waits in memory if at most this part of its entries are large or repeated files.
 const UNSUITED_PART: u64 = 16;

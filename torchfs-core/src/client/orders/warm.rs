@@ -7,7 +7,6 @@
 use super::Orders;
 use super::catalog_listing::list_catalog;
 use super::epochs::EpochOrder;
-use crate::blocking::blocking;
 use crate::cache::{self, Cache, CacheCoverage};
 use crate::client::tables::catalog::source::Scope;
 use crate::client::tables::catalog::{Catalog, Catalogs};
@@ -15,16 +14,17 @@ use crate::content::{FileRange, RangeReader};
 use crate::credentials::UserCredentials;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
-use crate::meta::FileKind;
 use crate::namespace::{Namespace, plain, shown};
 use crate::policy::{DataFile, Dataset};
-use crate::waits::ReadPriority;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::home_runtime::HomeRuntime;
+use torchfs_protocol::meta::FileKind;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Files that are brought into a cache group together.
 const FILLED_FILES_MAX: usize = 4096;
@@ -215,7 +215,7 @@ async fn fill_group(reader: RangeReader, catalogs: Arc<Catalogs>, selection: War
             ranges.extend(range);
         }
         held_bytes = held_bytes.saturating_add(reader.fill_group(ranges, files.id()).await);
-        crate::blocking::yield_now().await;
+        torchfs_protocol::blocking::yield_now().await;
     }
     reader.note_group_filled(bytes, held_bytes);
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::cache::Cache;
 use crate::client::Client;
 use crate::client::test::{ClientRig, open_or_create, pattern, write_packed};
-use crate::shard::fault::Fault;
 use std::time::Duration;
 use tempfile::TempDir;
+use torchfs_protocol::shard::fault::Fault;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const FILES: usize = 120;

@@ -1,6 +1,5 @@
 //! [`Client::scan_lines`]: reads a text file once, without filling the cache, and finds its records.
 
-use crate::blocking::blocking;
 use crate::client::Client;
 use crate::client::tables::file::BatchFile;
 use crate::content::FileContent;
@@ -8,6 +7,7 @@ use crate::error::{Context, Result};
 use crate::snapshot_index::{LineSplitter, TextLine};
 use futures::stream::{self, BoxStream, StreamExt};
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
 
 impl Client {
     /// Each item has the next lines, and the bytes that were read for them. `path` names the file in errors.

@@ -22,17 +22,17 @@ use crate::AsPath;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
-use crate::meta::{
-    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
-};
 use crate::namespace::{TreePages, TreeRoot, shown};
 use crate::remote_path::{RemotePath, without_scheme};
-use crate::settings::DIRECTORY_DEPTH_MAX;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use removal::{Disposal, TreeRemoval, check_removable};
 use std::path::Path;
+use torchfs_protocol::meta::{
+    Attr, AttrChange, DirEntry, FileKind, IfExists, Listing, MetaOp, Name, NewInode, NewKind, RenameMode, Resolved,
+};
+use torchfs_protocol::settings::DIRECTORY_DEPTH_MAX;
 
 /// Further passes over a tree before [`Client::remove_all`] fails. Other clients may change entries between listing and
 /// removal.

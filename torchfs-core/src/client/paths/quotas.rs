@@ -3,8 +3,8 @@
 use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Context, Result};
-use crate::meta::{FeatureOp, Quota, QuotaUsage};
 use crate::namespace::shown;
+use torchfs_protocol::meta::{FeatureOp, Quota, QuotaUsage};
 
 impl Client {
     /// Limits what a directory may hold, with everything below it. The default [`Quota`] removes the limits. A change

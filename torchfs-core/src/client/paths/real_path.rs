@@ -2,10 +2,10 @@
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, IfFound, Result};
-use crate::meta::FileKind;
 use crate::remote_path::RemotePath;
-use crate::settings::LINKS_FOLLOWED_MAX;
 use futures::future::BoxFuture;
+use torchfs_protocol::meta::FileKind;
+use torchfs_protocol::settings::LINKS_FOLLOWED_MAX;
 
 impl Client {
     /// A path without symbolic links, `.` and `..`, as the list of snapshots has them. It need not exist.

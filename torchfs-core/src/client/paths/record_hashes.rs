@@ -1,12 +1,12 @@
 //! [`hash_records`]: reads the records of a file for an index, so that their readers can fetch them as bare ranges.
 
-use crate::blocking::blocking;
 use crate::client::Client;
 use crate::content::FileContent;
 use crate::error::Result;
-use crate::integrity::FileHash;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::ops::Range;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::integrity::FileHash;
 
 const SPAN_BYTES_MAX: u64 = 4 << 20;
 const SPANS_AT_A_TIME: usize = 8;

@@ -7,14 +7,14 @@ use crate::client::Client;
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
-use crate::meta::{Attr, DirEntry, FileKind, MetaOp, Name, OpReply};
 use crate::namespace::{TreePage, TreePages, refuse_frozen};
 use crate::remote_path::RemotePath;
-use crate::settings::BATCH_OPS_MAX;
 use futures::future::BoxFuture;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use torchfs_protocol::meta::{Attr, DirEntry, FileKind, MetaOp, Name, OpReply};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Pages that one batch waits for. Small directories would take long to fill it.
 const PAGES_PER_BATCH_MAX: usize = 64;

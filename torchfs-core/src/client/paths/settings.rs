@@ -4,10 +4,10 @@ use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::MetaOp;
-use crate::meta::publish::PublishOp;
 use crate::namespace::shown;
 use futures::future::{BoxFuture, try_join_all};
+use torchfs_protocol::meta::MetaOp;
+use torchfs_protocol::meta::publish::PublishOp;
 
 /// Directories that are queried at a time.
 const DIRECTORIES_AT_A_TIME: usize = 128;
@@ -22,8 +22,7 @@ impl Client {
     }
 
     /// [`Client::rmdir_if_unconfigured`], if another operation succeeds in the same change.
-    #[doc(hidden)]
-    pub async fn rmdir_if_unconfigured_after(&self, path: &[u8], condition: Option<MetaOp>) -> Result<()> {
+    pub(crate) async fn rmdir_if_unconfigured_after(&self, path: &[u8], condition: Option<MetaOp>) -> Result<()> {
         let (ino, namespace) = (self.lstat(path).await?.ino, self.namespace());
         let rmdir = async {
             let (parent, name) = self.entry(path).await?;

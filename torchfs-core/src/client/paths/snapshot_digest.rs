@@ -4,17 +4,13 @@
 
 use super::sorted_walk::{SortedEntry, SortedWalk};
 use crate::AsPath;
-use crate::blocking::blocking;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
-use crate::meta::{ContentHash, FeatureOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::namespace::shown;
 use crate::remote_path::RemotePath;
-use crate::text::{printable, shell_quoted_bytes};
-use crate::waits::WaitCause;
 use blake3::{Hash, Hasher};
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
@@ -23,6 +19,10 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{ContentHash, FeatureOp, FileKind, SnapshotOp};
+use torchfs_protocol::text::{printable, shell_quoted_bytes};
+use torchfs_protocol::waits::WaitCause;
 
 /// Most bytes that are read together: one full shard.
 const GROUP_BYTES_MAX: u64 = 4 << 20;
@@ -141,7 +141,6 @@ impl Client {
 }
 
 /// What an entry adds to a [`SnapshotDigest`]. Without a hash, it has that of `target`, which only links have.
-#[doc(hidden)]
 pub fn digest_record(kind: FileKind, hash: Option<ContentHash>, target: &[u8], path: &[u8]) -> Vec<u8> {
     let hash = hash.map_or_else(|| blake3::hash(target), Hash::from_bytes);
     [&[kind_letter(kind), b' '], hash.to_hex().as_bytes(), b" ", path, b"\0"].concat()

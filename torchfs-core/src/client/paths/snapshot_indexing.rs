@@ -2,14 +2,11 @@
 
 use super::record_hashes::hash_records;
 use super::sorted_walk::SortedWalk;
-use crate::blocking::blocking;
 use crate::client::bulk::StripeSender;
 use crate::client::{Client, StripeRetention};
 use crate::content::FileContent;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::integrity::FileHash;
-use crate::meta::{ContentChange, FeatureOp, FileKind, SnapshotOp};
 use crate::namespace::TreeRoot;
 use crate::remote_path::RemotePath;
 use crate::snapshot_index::{ArchiveRows, IndexWriter, TextLine, is_indexed_text};
@@ -18,6 +15,9 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::{ContentChange, FeatureOp, FileKind, SnapshotOp};
 
 /// Entries wait for their hashes until they have so many extents together.
 const EXTENTS_AT_A_TIME: usize = 1 << 13;
@@ -34,7 +34,6 @@ const MEAN_LINE_BYTES_MIN: u64 = 1024;
 type FoundArchive = (Vec<u8>, InodeId, u64);
 
 /// An index on its way to storage nodes. Dropping it leaves nothing.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct IndexBuild {
     client: Client,
@@ -57,7 +56,7 @@ impl Client {
     }
 
     /// As [`Client::begin_index`], but the snapshot may have the index `outdated`.
-    pub fn begin_index_replacing<'a>(
+    pub(crate) fn begin_index_replacing<'a>(
         &'a self,
         path: &'a RemotePath,
         outdated: Option<InodeId>,

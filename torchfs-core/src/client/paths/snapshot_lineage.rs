@@ -6,16 +6,18 @@
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{ContentHash, FileKind, XattrName};
 use blake3::Hash;
 use futures::future::BoxFuture;
+use torchfs_protocol::meta::{ContentHash, FileKind, XattrName};
 
-#[doc(hidden)]
+/// Where a received snapshot came from.
 #[derive(Debug)]
 pub struct SnapshotLineage {
+    /// The digest of its content.
     pub digest: ContentHash,
     /// The id of the snapshot that was sent, then that of its own original, and so on.
     pub originals: Vec<String>,
+    /// The label of the snapshot.
     pub label: String,
 }
 

@@ -2,21 +2,21 @@
 
 use super::{no_such_file, parent_and_name};
 use crate::AsPath;
-use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
 use crate::messages::hinted;
-use crate::meta::{
-    Attr, FeatureOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
-    SnapshotTotals, check_snapshot_message, snapshot_name,
-};
 use crate::namespace::{has_wildcards, plain, shown};
 use crate::remote_path::RemotePath;
-use crate::text::printable;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use torchfs_protocol::backoff::Backoff;
+use torchfs_protocol::meta::{
+    Attr, FeatureOp, FileKind, Resolved, SnapshotDetails, SnapshotInfo, SnapshotOp, SnapshotQuery, SnapshotState,
+    SnapshotTotals, check_snapshot_message, snapshot_name,
+};
+use torchfs_protocol::text::printable;
 
 /// The pauses between two requests of a wait.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
@@ -204,16 +204,6 @@ impl Client {
         self.with_details(found).await.map(Some).context(|| shown(path))
     }
 
-    /// The snapshot whose top directory this is, with its details.
-    #[doc(hidden)]
-    pub async fn whole_snapshot(&self, root: &Attr) -> Result<Option<SnapshotInfo>> {
-        if root.kind != FileKind::Directory || !root.is_frozen() {
-            return Ok(None);
-        }
-        let Some(found) = self.snapshot_of_root(root.ino).await? else { return Ok(None) };
-        self.with_details(found).await.map(Some)
-    }
-
     async fn with_details(&self, mut snapshot: SnapshotInfo) -> Result<SnapshotInfo> {
         self.meta().add_snapshot_details(std::slice::from_mut(&mut snapshot)).await.map(|()| snapshot)
     }
@@ -297,9 +287,46 @@ impl Client {
         Box::pin(change).await.context(|| shown(path.bytes()))
     }
 
+    /// Checks that a path is a whole snapshot.
+    pub(super) async fn root_of_snapshot(&self, resolved: &Resolved) -> Result<InodeId> {
+        let Some(snapshot) = self.snapshot_around(resolved).await? else {
+            let error = Error::new(ErrorKind::InvalidInput, "this is not a snapshot");
+            return Err(hinted(error, "`torchfs snapshot ls` lists the snapshots"));
+        };
+        let attr = resolved.attr.as_ref().ok_or_else(no_such_file)?;
+        if attr.kind != FileKind::Directory || self.snapshot_of_root(attr.ino).await?.is_none() {
+            let whole = printable(&snapshot.path);
+            let message = format!(
+                "this is a part of the snapshot {whole}, which can only be removed, protected or indexed as a whole"
+            );
+            return Err(Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(attr.ino)
+    }
+
+    /// The snapshot whose top directory this is.
+    pub(super) async fn snapshot_of_root(&self, ino: InodeId) -> Result<Option<SnapshotInfo>> {
+        self.find_snapshot(SnapshotQuery::OfRoot(ino)).await
+    }
+
+    async fn find_snapshot(&self, query: SnapshotQuery) -> Result<Option<SnapshotInfo>> {
+        Ok(self.meta().find_snapshots(query).await?.pop())
+    }
+}
+
+#[doc(hidden)]
+impl Client {
+    /// The snapshot whose top directory this is, with its details.
+    pub async fn whole_snapshot(&self, root: &Attr) -> Result<Option<SnapshotInfo>> {
+        if root.kind != FileKind::Directory || !root.is_frozen() {
+            return Ok(None);
+        }
+        let Some(found) = self.snapshot_of_root(root.ino).await? else { return Ok(None) };
+        self.with_details(found).await.map(Some)
+    }
+
     /// [`Client::expand_pattern`], which also finds the paths that queued and running builds will get. These come first.
     /// Fails with `NotFound` if nothing matches.
-    #[doc(hidden)]
     pub async fn expand_snapshot_pattern(&self, path: &RemotePath) -> Result<Vec<RemotePath>> {
         let namespace = self.namespace();
         // Before the names, so that a build that ends meanwhile is in at least one list.
@@ -325,32 +352,6 @@ impl Client {
             return Err(Error::new(ErrorKind::NotFound, "no file matches this pattern"));
         }
         Ok(found)
-    }
-
-    /// Checks that a path is a whole snapshot.
-    pub(super) async fn root_of_snapshot(&self, resolved: &Resolved) -> Result<InodeId> {
-        let Some(snapshot) = self.snapshot_around(resolved).await? else {
-            let error = Error::new(ErrorKind::InvalidInput, "this is not a snapshot");
-            return Err(hinted(error, "`torchfs snapshot ls` lists the snapshots"));
-        };
-        let attr = resolved.attr.as_ref().ok_or_else(no_such_file)?;
-        if attr.kind != FileKind::Directory || self.snapshot_of_root(attr.ino).await?.is_none() {
-            let whole = printable(&snapshot.path);
-            let message = format!(
-                "this is a part of the snapshot {whole}, which can only be removed, protected or indexed as a whole"
-            );
-            return Err(Error::new(ErrorKind::InvalidInput, message));
-        }
-        Ok(attr.ino)
-    }
-
-    /// The snapshot whose top directory this is.
-    pub(super) async fn snapshot_of_root(&self, ino: InodeId) -> Result<Option<SnapshotInfo>> {
-        self.find_snapshot(SnapshotQuery::OfRoot(ino)).await
-    }
-
-    async fn find_snapshot(&self, query: SnapshotQuery) -> Result<Option<SnapshotInfo>> {
-        Ok(self.meta().find_snapshots(query).await?.pop())
     }
 }
 

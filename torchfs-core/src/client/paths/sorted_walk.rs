@@ -6,13 +6,13 @@
 use crate::content::{FileContent, ListedStripes};
 use crate::error::{ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, DirEntry, FROZEN_HASHES_MAX, FileKind, Name};
 use crate::namespace::walk::{ENTRIES_WITH_EXTENTS, LISTINGS, PAGES_AHEAD_MAX, TreeRoot};
 use crate::namespace::{DirectoryPages, Namespace};
-use crate::settings::NAME_BYTES_MAX;
 use futures::future::{BoxFuture, try_join, try_join_all};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use torchfs_protocol::meta::{Attr, DirEntry, FROZEN_HASHES_MAX, FileKind, Name};
+use torchfs_protocol::settings::NAME_BYTES_MAX;
 
 /// A batch of entries ends at this size. That limits its extents, and the work that an interruption loses.
 const BATCH_BYTES_MAX: u64 = 4 << 30;
@@ -24,7 +24,6 @@ const PAGE_ENTRIES_MIN: usize = 16;
 const SHORT_LISTINGS_FACTOR: usize = 4;
 
 /// Keeps one page for each level of the present path, and a bounded number of pages ahead.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SortedWalk {
     source: LevelSource,
@@ -35,22 +34,24 @@ pub struct SortedWalk {
 }
 
 /// Paths begin at the root of the walk, without a `/`.
-#[doc(hidden)]
 #[derive(Debug)]
 pub enum SortedStep {
+    /// An entry with its path.
     Entry(Vec<u8>, DirEntry),
     /// The turn of a directory's content, which the caller may [enter](SortedWalk::enter). The path ends with `/`.
     Content(Vec<u8>, Attr),
 }
 
 /// A file, directory or other entry with its extents.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SortedEntry {
+    /// The directory that has the entry.
     pub parent: InodeId,
+    /// The path below the root of the walk.
     pub path: Vec<u8>,
     /// The target of a symbolic link.
     pub target: Option<Vec<u8>>,
+    /// Its attributes and extents.
     pub content: FileContent,
 }
 

@@ -3,7 +3,6 @@
 use crate::AsPath;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::FileKind;
 use crate::namespace::glob::{PatternMatches, PatternUse, check_matches, unless_missing};
 use crate::namespace::walk::{TreePage, TreePages, TreeRoot};
 use crate::namespace::{TreeUsage, UsageCounter, WalkEntry, has_source_syntax, may_be_pattern};
@@ -11,6 +10,7 @@ use crate::remote_path::RemotePath;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use std::collections::BTreeSet;
+use torchfs_protocol::meta::FileKind;
 
 /// Which files [`Client::expand_pattern`] finds. The directories of the pattern always have to exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,7 +154,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::LIST_ENTRIES_MAX;
+    use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
     async fn client() -> Client {
         let client = Client::in_memory().await.expect("builds");

@@ -7,14 +7,14 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::maintenance::EntryLoss;
-use crate::meta::publish::is_staging_name;
-use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VersionEnd};
 use crate::namespace::{TreePages, shown};
-use crate::settings::BATCH_OPS_MAX;
 use futures::TryStreamExt;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::meta::maintenance::EntryLoss;
+use torchfs_protocol::meta::publish::is_staging_name;
+use torchfs_protocol::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, Timestamp, VersionEnd};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// The longest pause between two deletions that belong to the deletion of one directory. It exceeds the time in which
 /// another metadata node takes over.
@@ -33,9 +33,9 @@ pub struct RestoredFiles {
 }
 
 /// What a restoration has done, and what it knows to be missing.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct UndeleteReport {
+    /// The files that were restored.
     pub files: RestoredFiles,
     /// The first names that stay deleted, and directories that lack their files.
     pub failed: Vec<(RemotePath, Error)>,
@@ -140,46 +140,6 @@ impl Client {
         self.undelete(version, path).await?.into_files()
     }
 
-    /// [`Client::restore_version`], which reports the entries that do not come back.
-    /// Fails if the version itself cannot be restored, or metadata fails.
-    #[doc(hidden)]
-    pub async fn undelete(&self, version: &FileVersion, path: &[u8]) -> Result<UndeleteReport> {
-        let restore = async {
-            let since = match version.attr.kind {
-                FileKind::Directory => self.deletion_start(version).await?,
-                _ => version.ended,
-            };
-            let mut tree = TreeUndelete { since: Some(since), ..TreeUndelete::default() };
-            let mut lost = tree.find_lost(self, &RemotePath::new(path).parent(), &[version]).await?;
-            if let Some(error) = lost.remove(&version.attr.ino) {
-                return Err(error);
-            }
-
-            let (parent, name) = self.entry(path).await?;
-            let obstacle = if tree.origins.has_given_up {
-                Some("is not replaced: the origin has not confirmed that it still has the lazy version")
-            } else if self.namespace().retention(parent).await?.0.is_zero() {
-                Some("would be lost: its directory keeps no replaced files")
-            } else {
-                None
-            };
-            let may_replace = obstacle.is_none();
-            let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
-            self.separate_for(std::slice::from_ref(&op)).await?;
-            self.namespace().apply(op).await.map_err(|error| match obstacle {
-                Some(obstacle) if error.kind() == ErrorKind::Exists => Error::new(ErrorKind::Exists, obstacle),
-                _ => error,
-            })?;
-            tree.report.files.restored = 1;
-            if version.attr.kind == FileKind::Directory {
-                tree.emptied.insert(version.attr.ino, version.clone());
-                self.restore_below(&self.namespace().attr(version.attr.ino).await?, path, &mut tree).await?;
-            }
-            Ok(tree.report)
-        };
-        restore.await.context(|| shown(path))
-    }
-
     /// Restores everything that was deleted in an existing directory and below it. Names that exist are left alone.
     ///
     /// # Errors
@@ -188,22 +148,6 @@ impl Client {
     pub async fn restore_contents<F>(&self, path: impl AsPath<F>) -> Result<RestoredFiles> {
         let path = path.path_bytes();
         self.undelete_contents(path).await?.into_files()
-    }
-
-    /// [`Client::restore_contents`], which reports the entries that do not come back.
-    #[doc(hidden)]
-    pub async fn undelete_contents(&self, path: &[u8]) -> Result<UndeleteReport> {
-        let restore = async {
-            let (root, mut tree) = (self.existing(path).await?, TreeUndelete::default());
-            let top = RemotePath::new(path);
-            tree.exchanged.insert(top.clone(), Box::pin(self.exchanged_at(&top)).await?);
-            self.restore_below(&root, path, &mut tree).await?;
-            if self.namespace().retention(root.ino).await?.0.is_zero() {
-                tree.report.doubt(&RemotePath::new(path), loss_text(EntryLoss::NoRetention));
-            }
-            Ok(tree.report)
-        };
-        restore.await.context(|| shown(path))
     }
 
     /// The earlier directories at a path that were exchanged, or were in one that was.
@@ -411,6 +355,63 @@ impl Client {
     }
 }
 
+#[doc(hidden)]
+impl Client {
+    /// [`Client::restore_version`], which reports the entries that do not come back.
+    /// Fails if the version itself cannot be restored, or metadata fails.
+    pub async fn undelete(&self, version: &FileVersion, path: &[u8]) -> Result<UndeleteReport> {
+        let restore = async {
+            let since = match version.attr.kind {
+                FileKind::Directory => self.deletion_start(version).await?,
+                _ => version.ended,
+            };
+            let mut tree = TreeUndelete { since: Some(since), ..TreeUndelete::default() };
+            let mut lost = tree.find_lost(self, &RemotePath::new(path).parent(), &[version]).await?;
+            if let Some(error) = lost.remove(&version.attr.ino) {
+                return Err(error);
+            }
+
+            let (parent, name) = self.entry(path).await?;
+            let obstacle = if tree.origins.has_given_up {
+                Some("is not replaced: the origin has not confirmed that it still has the lazy version")
+            } else if self.namespace().retention(parent).await?.0.is_zero() {
+                Some("would be lost: its directory keeps no replaced files")
+            } else {
+                None
+            };
+            let may_replace = obstacle.is_none();
+            let op = MetaOp::RestoreVersion { version: version.attr.ino, parent, name, may_replace };
+            self.separate_for(std::slice::from_ref(&op)).await?;
+            self.namespace().apply(op).await.map_err(|error| match obstacle {
+                Some(obstacle) if error.kind() == ErrorKind::Exists => Error::new(ErrorKind::Exists, obstacle),
+                _ => error,
+            })?;
+            tree.report.files.restored = 1;
+            if version.attr.kind == FileKind::Directory {
+                tree.emptied.insert(version.attr.ino, version.clone());
+                self.restore_below(&self.namespace().attr(version.attr.ino).await?, path, &mut tree).await?;
+            }
+            Ok(tree.report)
+        };
+        restore.await.context(|| shown(path))
+    }
+
+    /// [`Client::restore_contents`], which reports the entries that do not come back.
+    pub async fn undelete_contents(&self, path: &[u8]) -> Result<UndeleteReport> {
+        let restore = async {
+            let (root, mut tree) = (self.existing(path).await?, TreeUndelete::default());
+            let top = RemotePath::new(path);
+            tree.exchanged.insert(top.clone(), Box::pin(self.exchanged_at(&top)).await?);
+            self.restore_below(&root, path, &mut tree).await?;
+            if self.namespace().retention(root.ino).await?.0.is_zero() {
+                tree.report.doubt(&RemotePath::new(path), loss_text(EntryLoss::NoRetention));
+            }
+            Ok(tree.report)
+        };
+        restore.await.context(|| shown(path))
+    }
+}
+
 /// Why a directory lacks files.
 fn loss_text(cause: EntryLoss) -> &'static str {
     match cause {
@@ -498,7 +499,7 @@ mod tests {
             client.unlink(path).await.expect("removes");
         }
         client.write_file("/d/whole/a", "new").await.expect("writes");
-        client.set_quota("/d/whole", crate::meta::Quota::new(None, Some(3))).await.expect("sets");
+        client.set_quota("/d/whole", torchfs_protocol::meta::Quota::new(None, Some(3))).await.expect("sets");
         let report = client.undelete_contents(b"/d").await.expect("restores");
         assert_eq!(failed(&report), ["/d/whole/a Exists", "/d/whole/c NoSpace"]);
         assert_eq!(report.files, files(1, 0));

@@ -5,12 +5,12 @@
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{FileKind, FileVersion};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::timeout;
+use torchfs_protocol::meta::{FileKind, FileVersion};
 
 /// Objects that are checked at a time.
 const CHECKS_MAX: usize = 256;

@@ -5,11 +5,11 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, VERSIONS_DROPPED_MAX, VersionEnd};
 use crate::namespace::shown;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
+use torchfs_protocol::meta::{Attr, FileKind, FileVersion, MetaOp, Name, Resolved, VERSIONS_DROPPED_MAX, VersionEnd};
 
 /// Concurrent queries for the earlier contents of files.
 const CONCURRENT_QUERIES: usize = 64;
@@ -26,7 +26,7 @@ pub struct ListedVersion {
     /// from before format level 11. A token with a scope learns only of its own clients.
     pub client: Option<String>,
     /// The token in the certificate of that client.
-    pub token: Option<crate::security::TokenId>,
+    pub token: Option<torchfs_protocol::security::TokenId>,
     /// The name of that token, if it has one.
     pub token_name: Option<String>,
 }
@@ -183,7 +183,7 @@ impl Client {
     }
 
     async fn add_authors(&self, versions: &mut [ListedVersion]) -> Result<()> {
-        for some in versions.chunks_mut(crate::meta::STRIPE_CONDITIONS_MAX) {
+        for some in versions.chunks_mut(torchfs_protocol::meta::STRIPE_CONDITIONS_MAX) {
             let authors =
                 self.meta().version_authors(some.iter().map(|listed| listed.version.attr.ino).collect()).await?;
             for (listed, author) in some.iter_mut().zip(authors) {
@@ -267,9 +267,9 @@ fn split_version(path: &[u8]) -> Option<(&[u8], u64)> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::shard::memory::MemoryStores;
     use std::sync::Arc;
     use torchfs_meta::state::StandaloneMetaStore;
+    use torchfs_protocol::shard::memory::MemoryStores;
 
     /// A client whose clock stands still until it is set.
     pub async fn client() -> (Client, Arc<StandaloneMetaStore>) {

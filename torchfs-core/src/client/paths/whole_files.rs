@@ -5,10 +5,10 @@ use crate::AsPath;
 use crate::client::bulk::WrittenContent;
 use crate::client::{BatchEntry, Client, File, OpenMode, OpenOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
-use crate::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 use crate::namespace::{refuse_frozen, shown};
 use crate::remote_path::without_scheme;
 use bytes::Bytes;
+use torchfs_protocol::meta::{Attr, FileKind, IfExists, MetaOp, NewInode, NewKind};
 
 impl Client {
     /// Opens a file for reading. [`OpenOptions`] has other modes.

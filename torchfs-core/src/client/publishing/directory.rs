@@ -9,12 +9,12 @@ use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::{MULTIPART_NAME, PublishOp, is_staging_name};
-use crate::meta::{Attr, FileKind, MetaOp, RenameMode};
 use crate::namespace::{TreePages, TreeRoot, refuse_frozen, shown, staging_name};
-use crate::settings::BATCH_OPS_MAX;
 use futures::future::BoxFuture;
 use std::time::SystemTime;
+use torchfs_protocol::meta::publish::{MULTIPART_NAME, PublishOp, is_staging_name};
+use torchfs_protocol::meta::{Attr, FileKind, MetaOp, RenameMode};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// The name of the new tree in its staging directory.
 const TREE_NAME: &[u8] = b"new";

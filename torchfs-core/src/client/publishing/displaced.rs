@@ -8,12 +8,12 @@ use crate::RemotePath;
 use crate::client::{Client, Disposal, TreeRemoval};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::PublishOp;
-use crate::meta::{DirEntry, FileKind, MetaOp, Name, RenameMode, XattrMode, XattrName};
 use crate::namespace::{TreePages, TreeRoot};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::path::Path;
+use torchfs_protocol::meta::publish::PublishOp;
+use torchfs_protocol::meta::{DirEntry, FileKind, MetaOp, Name, RenameMode, XattrMode, XattrName};
 
 /// The attribute of a staging directory with the former path of a tree, relative to the staging directory's parent.
 fn path_attribute(tree: InodeId) -> Result<XattrName> {

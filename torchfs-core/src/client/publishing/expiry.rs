@@ -3,12 +3,12 @@
 use crate::RemotePath;
 use crate::client::Client;
 use crate::error::{Context, IfFound, Result};
-use crate::meta::publish::{MULTIPART_NAME, is_staging_name};
-use crate::meta::{Attr, AttrChange, FileKind, Name, RenameMode, Timestamp};
 use crate::namespace::{TreePages, TreeRoot, staging_name};
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::meta::publish::{MULTIPART_NAME, is_staging_name};
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, Name, RenameMode, Timestamp};
 
 /// After this time without a change, staged work counts as that of a killed process.
 const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);

@@ -3,8 +3,8 @@
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
-use crate::meta::publish::{PublicationReceipt, RECEIPT_ATTRIBUTE};
-use crate::meta::{XattrMode, XattrName};
+use torchfs_protocol::meta::publish::{PublicationReceipt, RECEIPT_ATTRIBUTE};
+use torchfs_protocol::meta::{XattrMode, XattrName};
 
 /// Settings of [`Upload::publish`](crate::Upload::publish).
 #[derive(Clone, Debug, Default)]

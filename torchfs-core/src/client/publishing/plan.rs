@@ -3,11 +3,11 @@
 use crate::RemotePath;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::publish::{ExpectedDirectory, TRANSACTION_OPS_MAX, is_staging_name};
-use crate::meta::{Attr, AttrChange, FileKind, MetaOp, Name, RenameMode};
-use crate::settings::NAME_BYTES_MAX;
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
+use torchfs_protocol::meta::publish::{ExpectedDirectory, TRANSACTION_OPS_MAX, is_staging_name};
+use torchfs_protocol::meta::{Attr, AttrChange, FileKind, MetaOp, Name, RenameMode};
+use torchfs_protocol::settings::NAME_BYTES_MAX;
 
 /// The most names that a plan changes in its target. One further operation ends the staged directory.
 pub(super) const CHANGED_NAMES_MAX: usize = TRANSACTION_OPS_MAX - 1;

@@ -18,14 +18,14 @@ use crate::client::batch::{BatchReader, within};
 use crate::client::tables::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::FileKey;
-use crate::integrity::FileHash;
 use crate::namespace::shown;
 use crate::policy::DataFile;
 use crate::remote_path::without_scheme;
-use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rustc_hash::{FxBuildHasher, FxHashMap};
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::waits::note_read;
 
 /// A file, or a byte range of one, in a batch.
 #[derive(Clone, Copy, Debug)]

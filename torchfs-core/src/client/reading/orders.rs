@@ -13,10 +13,10 @@ use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::plain;
 use crate::policy::{EpochProgress, OrderName};
-use crate::waits::note_announced;
 use futures::future::BoxFuture;
 use rustc_hash::FxHashSet;
 use std::collections::BTreeSet;
+use torchfs_protocol::waits::note_announced;
 
 impl Client {
     /// Announces the order in which this client will read files in an epoch. The cache then fetches the next files

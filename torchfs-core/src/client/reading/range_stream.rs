@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// How [`FileSnapshot::stream_range`] fetches.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RangeStreamOptions {
     /// Fetches only the bytes of the range. Otherwise they pass through the cache, which reads ahead.

@@ -10,12 +10,12 @@ use crate::client::tables::found::FoundFile;
 use crate::client::{Client, File, FileReader};
 use crate::content::FileContent;
 use crate::error::Result;
-use crate::meta::Attr;
-use crate::waits::note_read;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::meta::Attr;
+use torchfs_protocol::waits::note_read;
 
 /// One version of a file, open for reading. After the file was replaced, the version stays readable for at least ten
 /// minutes. Then reads may fail with `Stale`.

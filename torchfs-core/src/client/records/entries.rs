@@ -70,12 +70,15 @@ impl From<Vec<String>> for PathList {
 }
 
 /// The reader and the epoch that a part of an order belongs to.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct OrderPlace {
+    /// The name that the reader's epochs share.
     pub name: OrderName,
+    /// The number of the epoch.
     pub epoch: u64,
+    /// How many workers take batches in turn.
     pub workers: usize,
+    /// The samples in one batch.
     pub batch_size: usize,
     /// Whether it is a further part of the name's last epoch.
     pub continues: bool,

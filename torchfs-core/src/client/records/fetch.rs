@@ -13,8 +13,6 @@ use crate::client::tables::file::{BatchFile, LOOKUPS_AT_A_TIME};
 use crate::client::tables::file_table::FileTable;
 use crate::content::{FileRange, RangeReader};
 use crate::error::{ErrorKind, Result};
-use crate::integrity::FileHash;
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
@@ -22,6 +20,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::waits::ReadPriority;
 
 /// Most memory beside the read buffers.
 const FURTHER_BYTES_MAX: u64 = 64 << 30;

@@ -6,13 +6,13 @@
 //! counters alive, through a [`WeakRecord`].
 
 use crate::cache::{ReadTally, RecordMemory};
-use crate::waits::ReadPriority;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::task::AbortOnDropHandle;
+use torchfs_protocol::waits::ReadPriority;
 
 #[derive(Debug)]
 pub(super) struct RecordGroup {

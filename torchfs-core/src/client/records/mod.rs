@@ -40,7 +40,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
-use crate::serial::SerialMutex;
 use demand::{Footprint, OrderDemand, OrderTable};
 use entries::OrderPlace;
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
@@ -55,6 +54,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use torchfs_protocol::serial::SerialMutex;
 
 /// Most unread records of all orders of a client: 1 GiB, or twice that with hashes.
 const RECORDS_MAX: u64 = 1 << 26;

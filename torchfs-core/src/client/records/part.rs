@@ -9,11 +9,11 @@ use crate::client::tables::file::BatchFile;
 use crate::client::tables::file_table::FileTable;
 use crate::content::{RecordSite, STORED_GAP_BYTES_MAX};
 use crate::ids::FileKey;
-use crate::integrity::FileHash;
 use crate::policy::DataFile;
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::integrity::FileHash;
 
 /// Larger files gain from being prefetched to the disk.
 const SMALL_BYTES_MAX: u64 = 1 << 20;

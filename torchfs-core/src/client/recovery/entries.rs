@@ -4,16 +4,17 @@ use super::queue_mark::{MARK_EXTENSION, MarkRecord};
 use super::record::{
     RECORD_BYTES_MAX, RangeLocation, RecoveryRecord, SAVED_PART_BYTES_MAX, SavedRange, decode, is_loss,
 };
+use crate::cache;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::{Name, Timestamp, WRITE_BACK_INODE};
-use crate::{cache, private_dir};
 use bytes::{Bytes, BytesMut};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use torchfs_protocol::meta::{Name, Timestamp, WRITE_BACK_INODE};
+use torchfs_protocol::private_dir;
 
 pub(super) const DIRECTORY: &str = "recover";
 

@@ -5,12 +5,9 @@
 //! start, so a disk that fills later does not keep the marker from being set.
 
 use super::record_frame;
-use crate::blocking::blocking;
 use crate::cache::DiskHealth;
 use crate::error::{Error, IfFound, IoContext, Result};
 use crate::ids::{ClusterId, InodeId};
-use crate::meta::Timestamp;
-use crate::private_dir;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::Timestamp;
+use torchfs_protocol::private_dir;
 
 pub(super) const MARK_EXTENSION: &str = "queue";
 
@@ -62,7 +62,6 @@ pub(super) struct MarkRecord {
 }
 
 /// A copy of the dirty marker that outlives its process without a disk: the journal of a mount.
-#[doc(hidden)]
 pub trait MarkMirror: Debug + Send + Sync {
     /// Replaces the copy, which is one page.
     fn store_mark(&self, page: &[u8]);

@@ -4,9 +4,9 @@ use super::record_frame;
 use crate::error::Result;
 use crate::ids::{ClusterId, InodeId, Version};
 use crate::layout::Stripe;
-use crate::meta::{Name, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::SystemTime;
+use torchfs_protocol::meta::{Name, Timestamp};
 
 const MAGIC: &[u8; 8] = b"TFSASIDE";
 /// A record of writes that were not saved. Its own magic tells it from an empty write.

@@ -17,7 +17,6 @@ use crate::client::writing::overlay::{FilePiece, PieceSource};
 use crate::client::writing::staging::Staging;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{ClusterId, InodeId};
-use crate::private_dir;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::fs::File;
@@ -25,6 +24,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use torchfs_protocol::private_dir;
 
 /// Writes a data file, and returns its parts.
 type FillDataFile<'a> = dyn Fn(&File, &Path) -> Result<Vec<SavedRange>> + 'a;

@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Content that names the stripes of other files, and is not committed yet.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SharedCopy<'a> {
+    /// The files whose stripes it names.
     pub sources: Vec<InodeId>,
     /// The directory that gets it, or one with the same readers.
     pub directory: InodeId,
+    /// The extents of the content.
     pub extents: &'a mut Vec<Extent>,
     /// The records of all stripes that it names.
     pub stripes: &'a mut Vec<Stripe>,

@@ -3,11 +3,11 @@
 use crate::client::Client;
 use crate::error::{Context, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::{MetaOp, Name, RenameMode};
 use crate::progress::Progress;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_protocol::meta::{MetaOp, Name, RenameMode};
 
 /// A name that an operation adds to a directory.
 struct AddedName<'a> {

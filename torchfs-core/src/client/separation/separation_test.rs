@@ -3,17 +3,17 @@
 use crate::client::{Client, UploadOptions};
 use crate::error::Result;
 use crate::ids::StripeId;
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::maintenance::MaintenanceQuery;
-use crate::meta::{FeatureOp, FeatureQuery, MetaQuery, MetaStore, QueryReply};
-use crate::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
-use crate::settings::LEASE;
-use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::maintenance::MaintenanceQuery;
+use torchfs_protocol::meta::{FeatureOp, FeatureQuery, MetaQuery, MetaStore, QueryReply};
+use torchfs_protocol::security::{ClientAccess, NewToken, ScopeDirectory, TokenDescription, TokenGrant};
+use torchfs_protocol::settings::LEASE;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// Counts the queries about scopes.
 #[derive(Debug)]

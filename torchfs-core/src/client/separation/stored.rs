@@ -9,7 +9,6 @@ use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
 use crate::layout::{Extent, Stripe};
 use crate::messages::hinted;
-use crate::meta::{Attr, ContentChange, FORMAT_LEVEL_14, FeatureOp, FileKind, MetaOp, SnapshotQuery, SnapshotState};
 use crate::namespace::{TreePages, TreeRoot};
 use crate::progress::Progress;
 use crate::remote_path::RemotePath;
@@ -17,6 +16,9 @@ use futures::future::{BoxFuture, join_all};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use torchfs_protocol::meta::{
+    Attr, ContentChange, FORMAT_LEVEL_14, FeatureOp, FileKind, MetaOp, SnapshotQuery, SnapshotState,
+};
 
 /// Concurrent requests for single files.
 const FILES_AT_ONCE: usize = 256;

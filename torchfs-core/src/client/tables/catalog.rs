@@ -11,20 +11,20 @@ pub(in crate::client) mod source;
 
 use super::file_table::{FileTable, check_files};
 use super::kept::{TableUse, trim};
-use crate::blocking::blocking;
 use crate::content::FileRange;
 use crate::credentials::UserCredentials;
 use crate::error::Result;
 use crate::ids::FileKey;
 use crate::namespace::Namespace;
 use crate::policy::Dataset;
-use crate::security::TokenId;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use source::{CatalogSource, Scope};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::security::TokenId;
 
 /// In place of the index of a file that the reader may not read.
 const UNREADABLE: u32 = u32::MAX;

@@ -1,14 +1,11 @@
 //! [`BatchFile`]: one version of a file, from which batches and orders of records read ranges.
 
-use crate::buffer_pool;
 use crate::cache::ByteSource;
 use crate::content::{FileContent, FileRange, Location, RangeReader, StoredVersion};
 use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::FileKey;
-use crate::integrity::FileHash;
 use crate::layout::Stripe;
-use crate::meta::{Attr, FileKind};
 use crate::namespace::{Namespace, shown};
 use crate::policy::DataFile;
 use async_trait::async_trait;
@@ -18,6 +15,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
+use torchfs_protocol::buffer_pool;
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// Concurrent metadata requests of one batch or order.
 pub const LOOKUPS_AT_A_TIME: usize = 32;

@@ -6,21 +6,21 @@
 
 use super::file_table::{FileTable, FileTableBuilder};
 use super::kept::{LastRead, TableUse, trim};
-use crate::blocking::blocking;
 use crate::client::tables::found::FoundFile;
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{ChangeObserver, ChangedObject, FileKind};
 use crate::namespace::{Namespace, TreePages, plain, shown};
 use crate::policy::DataFile;
 use crate::remote_path::RemotePath;
-use crate::settings::LEASE;
 use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{ChangeObserver, ChangedObject, FileKind};
+use torchfs_protocol::settings::LEASE;
 
 /// With more changed inodes, everything counts as changed.
 const CHANGED_INODES_MAX: usize = 1 << 18;
@@ -32,7 +32,6 @@ const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
 const RELISTING_PAUSE_FACTOR: u32 = 4;
 
 /// The regular files below a directory, without snapshots below it, sorted by the bytes of their paths. Cheap to clone.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct DatasetListing {
     pub(in crate::client) table: Arc<FileTable>,

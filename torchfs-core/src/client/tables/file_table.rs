@@ -13,9 +13,7 @@ use crate::content::{FileRange, ListedStripes, Location, RecordSite};
 use crate::credentials::UserCredentials;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId, StripeId};
-use crate::integrity::FileHash;
 use crate::layout::Stripe;
-use crate::meta::{FileKind, Listing};
 use crate::namespace::{Namespace, TreePage, TreePages};
 use crate::policy::{DataFile, ENTRIES_MAX, FileList};
 use crate::stripe::find_file_hashes;
@@ -26,6 +24,8 @@ use std::hash::{BuildHasher, DefaultHasher, Hasher, RandomState};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use torchfs_protocol::integrity::FileHash;
+use torchfs_protocol::meta::{FileKind, Listing};
 
 /// The `stripe` of a file that is not one piece of one stripe. Metadata must be asked for its location.
 const NO_STRIPE: u32 = u32::MAX;

@@ -2,16 +2,9 @@
 
 use super::*;
 use crate::content::{FileRange, Location};
-use crate::group::memory::MemoryGroup;
-use crate::group::{
-    CacheNode, CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
-};
 use crate::ids::ShardId;
-use crate::integrity::ShardHash;
 use crate::layout::{Stripe, StripeShape};
 use crate::policy::OrderName;
-use crate::rpc::Payload;
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 use crate::{
     BatchEntry, CacheGroupOptions, CacheGroupStats, EpochOrder, FileKey, MemoryBudget, RecordOrder, RecordRange,
     WarmOrder,
@@ -23,6 +16,13 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
+use torchfs_protocol::group::memory::MemoryGroup;
+use torchfs_protocol::group::{
+    CacheNode, CacheNodeId, CacheNodeService, GroupAnswer, GroupLink, GroupRead, GroupRequest, ReadPurpose,
+};
+use torchfs_protocol::integrity::ShardHash;
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 
 /// A model has so many files. Each has shards of its own.
 const MODEL_FILES: u64 = 32;
@@ -242,7 +242,7 @@ impl GroupRig {
     /// A cache node with this id, so that each run has the same owners.
     async fn machine(&self, id: u64, group_bytes: u64) -> Client {
         let shard_dir = self.shard_dir(id);
-        crate::private_dir::make_private(&shard_dir).unwrap();
+        torchfs_protocol::private_dir::make_private(&shard_dir).unwrap();
         std::fs::write(shard_dir.join("id"), format!("torchfs-cache-node 1 {id:016x}\n")).unwrap();
         let cache = Cache::builder(shard_dir.parent().unwrap()).max_bytes(group_bytes + OWN_BYTES);
         let options = CacheGroupOptions { size_bytes: Some(group_bytes), ..CacheGroupOptions::new("job") };
@@ -395,7 +395,7 @@ async fn a_damaged_or_failing_disk_only_makes_shards_absent() {
     let (machines, reader) = (rig.machines(2, 2 * MODEL_BYTES).await, rig.reader().await);
     load_model(&reader).await;
     let damage = |shards| {
-        for path in crate::private_dir::list(&rig.shard_dir(0)).unwrap().into_iter().take(shards) {
+        for path in torchfs_protocol::private_dir::list(&rig.shard_dir(0)).unwrap().into_iter().take(shards) {
             let inverted: Vec<u8> = std::fs::read(&path).unwrap().iter().map(|byte| !byte).collect();
             std::fs::write(&path, inverted).unwrap();
         }
@@ -558,9 +558,9 @@ async fn a_small_read_does_not_queue_behind_the_fetches_of_an_owner() {
 async fn a_client_with_a_copied_directory_gets_a_new_id_and_one_that_cannot_serve_only_reads() {
     let rig = GroupRig::with_model(Duration::ZERO).await;
     let _first = rig.machine(0, MODEL_BYTES).await;
-    crate::private_dir::make_private(&rig.shard_dir(1)).unwrap();
+    torchfs_protocol::private_dir::make_private(&rig.shard_dir(1)).unwrap();
     std::fs::copy(rig.shard_dir(0).join("id"), rig.shard_dir(1).join("id")).unwrap();
-    crate::private_dir::make_private(&rig.shard_dir(2)).unwrap();
+    torchfs_protocol::private_dir::make_private(&rig.shard_dir(2)).unwrap();
     std::fs::create_dir_all(rig.shard_dir(2).join("id/in-the-way")).unwrap();
     let mut clients = Vec::new();
     for id in [1, 2] {

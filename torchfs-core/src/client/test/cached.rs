@@ -4,7 +4,7 @@ use super::{ClientRig, pattern};
 use crate::cache::Cache;
 use crate::client::Client;
 use crate::error::ErrorKind;
-use crate::shard::fault::Fault;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

@@ -3,13 +3,13 @@
 use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;
 use crate::data::Source;
-use crate::shard::fault::Fault;
 use crate::{BatchEntry, Client, EpochOrder, ExistingFile, Result, Upload, UploadOptions};
 use futures::FutureExt;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::task::yield_now;
+use torchfs_protocol::shard::fault::Fault;
 
 #[tokio::test]
 async fn a_batch_loses_no_part_if_each_waiting_read_is_cancelled() {

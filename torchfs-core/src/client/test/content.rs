@@ -52,7 +52,7 @@ async fn bytes_without_a_valid_location_are_an_error_and_not_zeros() {
     let client = ClientRig::new().await.client().await;
     let ino = client.write_file("/f", pattern(1, 100)).await.expect("writes").ino;
     let (attr, content) = client.namespace().open(ino).await.expect("opens");
-    let refusal = |damage: fn(&mut crate::meta::Content)| {
+    let refusal = |damage: fn(&mut torchfs_protocol::meta::Content)| {
         let mut content = content.clone();
         damage(&mut content);
         let file = FileContent::new(attr.clone(), content);

@@ -3,9 +3,9 @@
 use super::{ClientRig, open_or_create, pattern};
 use crate::client::UploadOptions;
 use crate::error::ErrorKind;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use std::time::Duration;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

@@ -4,10 +4,10 @@ use super::snapshots::start;
 use super::{ClientRig, pattern};
 use crate::cache::Cache;
 use crate::data::{Batch, Remainder, Sample, SampleOrder, SampleSet, Sampler, Source};
-use crate::shard::fault::Fault;
 use crate::{BatchEntry, Client, EpochOrder, ErrorKind, RecordRange, RemotePath, UploadOptions};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use std::time::Duration;
+use torchfs_protocol::shard::fault::Fault;
 
 pub(super) const SAMPLE_BYTES: usize = 4096;
 
@@ -405,7 +405,7 @@ async fn an_order_on_an_index_and_its_reads_need_no_request_for_each_directory_o
     indexed_snapshot(&writer, "v1").await;
     let client = rig.client(Client::builder().cache(Cache::builder(dir.path()))).await;
     client.announce(EpochOrder::indices(0, "/d@v1", (0..100).collect())).await.unwrap();
-    tokio::time::sleep(crate::settings::LEASE).await;
+    tokio::time::sleep(torchfs_protocol::settings::LEASE).await;
     for name in names {
         assert_eq!(text(&client.read_file(format!("/d@v1/{name}")).await.unwrap()), name);
     }

@@ -4,8 +4,6 @@
 
 use super::snapshots::start;
 use super::{ClientRig, pattern};
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{MetaQuery, MetaStore, QueryReply, Quota};
 use crate::{Client, ErrorKind, ExistingFile, OpenOptions, RemotePath, UploadOptions, sync};
 use futures::executor::block_on;
 use object_store::ObjectStoreExt;
@@ -13,6 +11,8 @@ use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{MetaQuery, MetaStore, QueryReply, Quota};
 
 #[derive(Clone, Copy, Debug)]
 enum WriterKind {

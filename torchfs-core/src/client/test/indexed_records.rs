@@ -2,14 +2,9 @@
 
 use super::pattern;
 use crate::archive::tar_rows::archive_rows;
-use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::data::{SampleSet, Sampler, Source};
 use crate::ids::{NodeId, ShardId};
-use crate::rpc::Payload;
-use crate::shard::fault::{Fault, FaultyStore};
-use crate::shard::memory::{MemoryStore, MemoryStores};
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 use crate::{Client, ClientBuilder, RemotePath, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -18,6 +13,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::shard::fault::{Fault, FaultyStore};
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore};
 
 const RECORDS: usize = 200;
 

@@ -5,10 +5,10 @@ use crate::cache::Cache;
 use crate::client::{Client, WarmOrder};
 use crate::error::ErrorKind;
 use crate::ids::NodeId;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use torchfs_protocol::shard::fault::Fault;
 
 const LABELS: usize = 100_000;
 

@@ -1,19 +1,19 @@
 //! Tests a file that is much larger than the allowed memory.
 
 use super::ClientRig;
-use crate::checksum::verify_blocks;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{NodeId, ShardId};
-use crate::integrity::block_hashes;
 use crate::layout::{Profile, widen_to_blocks};
-use crate::rpc::Payload;
-use crate::settings::BLOCK_BYTES;
-use crate::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use torchfs_protocol::checksum::verify_blocks;
+use torchfs_protocol::integrity::block_hashes;
+use torchfs_protocol::rpc::Payload;
+use torchfs_protocol::settings::BLOCK_BYTES;
+use torchfs_protocol::shard::{ShardBlocks, ShardRead, ShardStat, ShardStore, ShardStores};
 
 const MIB: u64 = 1024 * 1024;
 

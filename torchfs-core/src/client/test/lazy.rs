@@ -10,15 +10,15 @@ use crate::client::{BatchEntry, Client, ClientBuilder, EpochOrder, PathList};
 use crate::content::origin_record;
 use crate::error::ErrorKind;
 use crate::ids::InodeId;
-use crate::meta::{DeferredOp, IfExists, Name, NewKind, OriginObject};
 use crate::namespace::UsageCounter;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_objects::testing::{MockHub, ProxyFault, TestProxy};
 use torchfs_objects::{ObjectSource, ObjectUrl};
+use torchfs_protocol::meta::{DeferredOp, IfExists, Name, NewKind, OriginObject};
+use torchfs_protocol::shard::fault::Fault;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;

@@ -5,15 +5,15 @@ use super::write_back::{queueing, revoke};
 use crate::cache::Cache;
 use crate::client::{Client, Job, OpenOptions, UnsavedWrite, unsaved_writes};
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{Command, MetaOp, MetaResponse, MetaStore};
-use crate::settings::LEASE;
-use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
 use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::time::sleep;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{Command, MetaOp, MetaResponse, MetaStore};
+use torchfs_protocol::settings::LEASE;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 fn job(name: &str) -> Job {
     Job::new(name, Some(name))
@@ -47,8 +47,9 @@ async fn successor(rig: &ClientRig, cache: &Path) -> Client {
 /// What a process leaves on its disk if it is killed now.
 fn after_a_kill(cache: &Path) -> TempDir {
     let copy = tempfile::tempdir().expect("directory");
-    crate::private_dir::make_private(&copy.path().join("recover")).expect("makes");
-    let paths = [cache, &cache.join("recover")].map(|directory| crate::private_dir::list(directory).expect("lists"));
+    torchfs_protocol::private_dir::make_private(&copy.path().join("recover")).expect("makes");
+    let paths =
+        [cache, &cache.join("recover")].map(|directory| torchfs_protocol::private_dir::list(directory).expect("lists"));
     for path in paths.iter().flatten().filter(|path| path.is_file()) {
         std::fs::copy(path, copy.path().join(path.strip_prefix(cache).expect("is in the cache"))).expect("copies");
     }

@@ -45,14 +45,6 @@ use crate::cache::Cache;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::NodeId;
 use crate::layout::{Extent, Profile};
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{
-    Command, ContentChange, DeferredOp, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
-    MetaResponse, MetaStore, Name, NewKind, QueryReply, Watch, WatchAnswer,
-};
-use crate::shard::ShardStores;
-use crate::shard::fault::{Fault, FaultyStore};
-use crate::shard::memory::{MemoryStore, MemoryStores};
 use crate::stripe::{PackedFile, PackedStripe, StripePacker};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -64,6 +56,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{
+    Command, ContentChange, DeferredOp, DelegationId, IfExists, LeaseRequest, MetaOp, MetaQuery, MetaRequest,
+    MetaResponse, MetaStore, Name, NewKind, QueryReply, Watch, WatchAnswer,
+};
+use torchfs_protocol::shard::ShardStores;
+use torchfs_protocol::shard::fault::{Fault, FaultyStore};
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
 
 /// A cluster in memory.
 pub(super) struct ClientRig {

@@ -4,8 +4,8 @@ use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;
 use crate::client::{Client, File, unsaved_writes};
 use crate::error::ErrorKind;
-use crate::shard::fault::Fault;
 use proptest::prelude::*;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: u64 = 1024 * 1024;
 

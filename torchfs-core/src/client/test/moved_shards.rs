@@ -3,7 +3,7 @@
 use super::{ClientRig, open_or_create, pattern};
 use crate::client::Client;
 use crate::ids::NodeId;
-use crate::shard::{ShardRead, ShardStore};
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 
 /// A file of one data shard, so three of the six nodes have none of its shards.
 const LEN: usize = 60_000;

@@ -2,12 +2,12 @@
 
 use super::{ClientRig, open_or_create, pattern, write_packed};
 use crate::cache::Cache;
-use crate::meta::{ChangedObject, LeaseRequest, LockMode};
-use crate::settings::{LEASE, LEASE_IDLE, WATCH_WAIT};
 use crate::{Client, EpochOrder, InodeId};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
+use torchfs_protocol::meta::{ChangedObject, LeaseRequest, LockMode};
+use torchfs_protocol::settings::{LEASE, LEASE_IDLE, WATCH_WAIT};
 
 async fn leased_client(rig: &ClientRig) -> Client {
     let client = rig.client().await;
@@ -215,6 +215,7 @@ async fn pages_list_each_name_once() {
     let pages = client.namespace().list(InodeId::ROOT).with_page_entries(2).with_extents();
     let sizes: Vec<usize> = pages.clone().pages().map_ok(|page| page.stripes.len()).try_collect().await.expect("lists");
     assert_eq!(sizes, [2, 2, 1]);
-    let names = pages.after(crate::meta::Name::new("a").ok()).entries().map_ok(|entry| entry.name.to_string());
+    let names =
+        pages.after(torchfs_protocol::meta::Name::new("a").ok()).entries().map_ok(|entry| entry.name.to_string());
     assert_eq!(names.try_collect::<String>().await.expect("lists"), "bcde");
 }

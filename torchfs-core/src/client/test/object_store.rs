@@ -3,7 +3,6 @@
 use super::pattern;
 use super::snapshots::start;
 use crate::cache::Cache;
-use crate::meta::{AttrChange, SetTime, Timestamp};
 use crate::{Client, ClusterStore};
 use futures::TryStreamExt;
 use object_store::path::Path;
@@ -12,6 +11,7 @@ use object_store::{Attribute, Attributes, Error, ObjectStore, ObjectStoreExt, in
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
+use torchfs_protocol::meta::{AttrChange, SetTime, Timestamp};
 
 async fn empty() -> (Client, ClusterStore) {
     let client = start().await.1;

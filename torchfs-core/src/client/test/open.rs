@@ -3,11 +3,11 @@
 use super::{ClientRig, open_or_create};
 use crate::client::{Client, File, OpenOptions};
 use crate::error::{ErrorKind, Result};
-use crate::shard::fault::Fault;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::shard::fault::Fault;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// The log of the current thread.

@@ -12,10 +12,10 @@ use crate::policy::eviction::{CacheEvent, EvictionPolicy, Fifo};
 use crate::policy::prefetch::{
     CacheView, FetchCandidate, NoPrefetch, Prefetch, PrefetchEvent, PrefetchPolicy, Scheduled,
 };
-use crate::shard::fault::Fault;
 use crate::{Client, EpochOrder, ErrorKind, FileKey, RecordRange, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use torchfs_protocol::shard::fault::Fault;
 
 /// Counts the decisions of a policy that take effect.
 #[derive(Debug)]

@@ -2,9 +2,9 @@
 
 use super::ClientRig;
 use crate::error::ErrorKind;
-use crate::meta::{FileKind, IfExists, MetaOp, Name, NewKind};
-use crate::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
 use futures::{StreamExt, TryStreamExt};
+use torchfs_protocol::meta::{FileKind, IfExists, MetaOp, Name, NewKind};
+use torchfs_protocol::settings::{BATCH_OPS_MAX, LIST_ENTRIES_MAX};
 
 #[tokio::test]
 async fn directories_files_and_links_by_path() {

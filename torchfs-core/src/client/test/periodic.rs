@@ -4,12 +4,12 @@ use super::{ClientRig, open_or_create, pattern};
 use crate::cache::Cache;
 use crate::client::{Client, File, unsaved_writes};
 use crate::error::ErrorKind;
-use crate::shard::ShardStore;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use torchfs_protocol::shard::ShardStore;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -171,7 +171,7 @@ async fn a_commit_merges_the_extents_of_periodic_commits_and_keeps_times() {
     let before = file.attr();
     let merged = file.commit().await.expect("merged");
     assert_eq!(extents(&client, &file).await, 1);
-    assert_eq!(merged, crate::meta::Attr { version: merged.version, ..before });
+    assert_eq!(merged, torchfs_protocol::meta::Attr { version: merged.version, ..before });
     assert_eq!(file.commit().await.expect("nothing to do"), merged);
     assert_eq!(rig.client().await.read_file("/log").await.expect("read"), "line".repeat(6));
 }

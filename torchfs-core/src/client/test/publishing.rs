@@ -1,8 +1,5 @@
 //! Staged files and directories, on the real state machine.
 
-use crate::meta::publish::TRANSACTION_OPS_MAX;
-use crate::meta::{AttrChange, LockMode, Quota, RenameMode, Timestamp, XattrMode, XattrName};
-use crate::shard::memory::MemoryStores;
 use crate::{
     Client, ErrorKind, FileKey, LinkHandling, OpenOptions, PublishOptions, ReceiptState, RemotePath, StagedDirectory,
     UploadOptions,
@@ -11,6 +8,9 @@ use futures::TryStreamExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::publish::TRANSACTION_OPS_MAX;
+use torchfs_protocol::meta::{AttrChange, LockMode, Quota, RenameMode, Timestamp, XattrMode, XattrName};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// The first one caches metadata, so it must learn what its own publications change.
 async fn clients() -> (Client, Client) {

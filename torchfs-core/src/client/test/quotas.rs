@@ -2,12 +2,12 @@
 
 use crate::client::Client;
 use crate::error::Result;
-use crate::meta::Quota;
-use crate::shard::memory::MemoryStores;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::Quota;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// The hooks of a rig pass no query for totals or room on.
 async fn client() -> Client {

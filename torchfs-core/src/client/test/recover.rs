@@ -6,12 +6,12 @@ use crate::client::recovery::record::RangeLocation;
 use crate::client::{Client, UnsavedWrite, damaged_records, unsaved_writes};
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, StripeId};
-use crate::meta::{AttrChange, InternalOp, Name};
-use crate::shard::ShardStore;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use std::path::Path;
 use std::time::Duration;
+use torchfs_protocol::meta::{AttrChange, InternalOp, Name};
+use torchfs_protocol::shard::ShardStore;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

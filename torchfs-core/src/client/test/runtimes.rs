@@ -4,7 +4,6 @@ use super::snapshots::start;
 use super::{ClientRig, pattern};
 use crate::cache::Cache;
 use crate::data::{Sampler, Source};
-use crate::shard::fault::Fault;
 use crate::{BatchEntry, Client, EpochOrder, ExistingFile, LockMode, UploadOptions, sync};
 use futures::executor::block_on;
 use futures::{FutureExt, TryStreamExt};
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};
+use torchfs_protocol::shard::fault::Fault;
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
 

@@ -6,10 +6,10 @@ use crate::client::writing::overlay::PieceSource;
 use crate::client::{Client, File, unsaved_writes};
 use crate::error::ErrorKind;
 use crate::memory::MemoryBudget;
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use std::ops::Range;
 use std::time::Duration;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

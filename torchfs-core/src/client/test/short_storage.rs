@@ -2,14 +2,14 @@
 
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{FeatureAnswer, FeatureQuery, MetaQuery, MetaStore, QueryReply, StorageRoom, WriteRoom};
-use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{FeatureAnswer, FeatureQuery, MetaQuery, MetaStore, QueryReply, StorageRoom, WriteRoom};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 const WRITE_BYTES: u64 = 4096;
 

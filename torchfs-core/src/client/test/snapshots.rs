@@ -5,15 +5,15 @@ use crate::cache::Cache;
 use crate::client::{Client, ClientBuilder, DigestOptions, OpenOptions, SnapshotDigest};
 use crate::error::{ErrorKind, Result};
 use crate::ids::NodeId;
-use crate::meta::{FeatureOp, IfExists, Name, NewKind, SnapshotOp, SnapshotState};
 use crate::namespace::UsageCounter;
-use crate::settings::LEASE;
-use crate::shard::memory::{MemoryStore, MemoryStores};
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::SystemTime;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::{FeatureOp, IfExists, Name, NewKind, SnapshotOp, SnapshotState};
+use torchfs_protocol::settings::LEASE;
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
 
 /// A cluster in memory. The hooks of a `ClientRig` pass no request for snapshots on.
 pub(super) struct SnapshotRig {

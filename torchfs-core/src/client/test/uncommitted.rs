@@ -4,11 +4,11 @@ use super::pattern;
 use crate::client::{Client, UploadOptions};
 use crate::ids::NodeId;
 use crate::layout::Profile;
-use crate::meta::Quota;
-use crate::shard::memory::{MemoryStore, MemoryStores};
 use std::sync::Arc;
 use std::time::Duration;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::Quota;
+use torchfs_protocol::shard::memory::{MemoryStore, MemoryStores};
 
 const MIB: usize = 1 << 20;
 

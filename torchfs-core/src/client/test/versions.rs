@@ -2,7 +2,7 @@
 
 use super::{ClientRig, open_or_create, overwrite, pattern};
 use crate::error::ErrorKind;
-use crate::shard::fault::Fault;
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

@@ -4,13 +4,13 @@ use super::{ClientRig, pattern};
 use crate::cache::Cache;
 use crate::client::{Client, ClientBuilder, WriteBackStats, unsaved_writes};
 use crate::error::ErrorKind;
-use crate::meta::memory::MemoryMeta;
-use crate::meta::{Attr, DeferredOp, MetaSession, Name};
-use crate::settings::LEASE;
-use crate::shard::memory::MemoryStores;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
+use torchfs_protocol::meta::memory::MemoryMeta;
+use torchfs_protocol::meta::{Attr, DeferredOp, MetaSession, Name};
+use torchfs_protocol::settings::LEASE;
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// Lets a client queue its changes in `/wb`.
 pub(super) async fn queueing(client: Client) -> Client {

@@ -5,11 +5,11 @@ use crate::client::File;
 use crate::error::{Error, ErrorKind};
 use crate::ids::InodeId;
 use crate::layout::Profile;
-use crate::meta::{AttrChange, IfExists, Name, NewKind, SetTime, Timestamp};
-use crate::shard::fault::Fault;
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
+use torchfs_protocol::meta::{AttrChange, IfExists, Name, NewKind, SetTime, Timestamp};
+use torchfs_protocol::shard::fault::Fault;
 
 const MIB: usize = 1024 * 1024;
 

@@ -8,16 +8,18 @@ use crate::client::{Client, LinkHandling, PublishCondition, PublishOptions, Rece
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::ids::{FileKey, InodeId};
 use crate::layout::Profile;
-use crate::meta::publish::{ExpectedEntry, FilePublication, PublicationReceipt, PublishOp, PublishedContent};
-use crate::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
 use crate::namespace::shown;
-use crate::settings::BATCH_OPS_MAX;
 use crate::stripe::content_bytes_per_stripe;
-use crate::waits::WaitCause;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt, StreamExt, stream};
 use rustc_hash::{FxHashMap, FxHashSet};
+use torchfs_protocol::meta::publish::{
+    ExpectedEntry, FilePublication, PublicationReceipt, PublishOp, PublishedContent,
+};
+use torchfs_protocol::meta::{Attr, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
+use torchfs_protocol::waits::WaitCause;
 
 /// Most files that are stored and then committed together.
 const GROUP_FILES_MAX: usize = 4 * BATCH_OPS_MAX;

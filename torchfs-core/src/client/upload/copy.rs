@@ -13,15 +13,15 @@ use crate::content::FileContent;
 use crate::error::{Context, Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, StripeId};
 use crate::layout::Extent;
-use crate::meta::publish::is_content_attribute;
-use crate::meta::{Attr, FileKind};
 use crate::namespace::{plain, shown};
-use crate::settings::BATCH_OPS_MAX;
 use futures::TryFutureExt;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use torchfs_protocol::meta::publish::is_content_attribute;
+use torchfs_protocol::meta::{Attr, FileKind};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// Commits of a copy whose source keeps releasing stripes. Each needs fewer of them than the one before.
 const REWRITES_MAX: usize = 8;

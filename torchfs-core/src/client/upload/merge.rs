@@ -3,8 +3,8 @@
 use super::{ExistingFile, Upload};
 use crate::client::writing::extent_merge::{self, Append};
 use crate::error::Result;
-use crate::meta::{Attr, ContentChange, MetaOp, SetTime};
-use crate::settings::PACK_BYTES_MAX;
+use torchfs_protocol::meta::{Attr, ContentChange, MetaOp, SetTime};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 impl Upload {
     /// Returns the attributes after the merge. A failure is harmless: the append is committed, and the next one merges.

@@ -15,15 +15,15 @@ use crate::AsPath;
 use crate::client::{Client, LinkHandling, PublishOptions};
 use crate::error::{Context, Error, ErrorKind, Result};
 use crate::layout::{Extent, Profile};
-use crate::meta::{FileKind, Resolved, XattrName};
 use crate::namespace::{plain, refuse_frozen, shown};
 use crate::remote_path::without_scheme;
-use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{StripeIo, content_bytes_per_stripe};
 use bytes::Bytes;
 use copy::CopiedRange;
 use futures::future::BoxFuture;
 use guard::UploadGuard;
+use torchfs_protocol::meta::{FileKind, Resolved, XattrName};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Buffered pieces beyond this number are joined, so that tiny writes take little more memory than their bytes.
 const PIECES_MAX: usize = 1024;
@@ -244,14 +244,6 @@ impl Upload {
         self.guard.disarm();
     }
 
-    /// Makes its drop an [abort](Upload::abort). This is for servers, whose callers get the result of each request.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn abort_on_drop(mut self) -> Upload {
-        self.guard.disarm();
-        self
-    }
-
     /// Counts it as written, for bytes that wait in a buffer of the caller.
     pub(crate) fn expect_bytes(&mut self) {
         self.guard.note_write();
@@ -320,14 +312,6 @@ impl Upload {
         self.sources.is_empty() && self.sender.sent_bytes() == 0 && self.buffered_bytes <= PACK_BYTES_MAX
     }
 
-    /// The path, options and bytes of a [small](Upload::is_small) append.
-    #[doc(hidden)]
-    pub fn small_append(&self) -> Option<(&[u8], UploadOptions, &[Bytes])> {
-        let is_small_append =
-            self.options.existing == ExistingFile::Append && self.is_small() && self.failure.is_none();
-        is_small_append.then_some((&self.path, self.options, &self.buffered))
-    }
-
     /// Stores all bytes that were written, which frees their memory.
     ///
     /// # Errors
@@ -359,5 +343,22 @@ impl Upload {
         self.buffered_bytes = 0;
         let _entered = self.client.home().enter();
         self.sender.send(std::mem::take(&mut self.buffered), permit);
+    }
+}
+
+#[doc(hidden)]
+impl Upload {
+    /// Makes its drop an [abort](Upload::abort). This is for servers, whose callers get the result of each request.
+    #[must_use]
+    pub fn abort_on_drop(mut self) -> Upload {
+        self.guard.disarm();
+        self
+    }
+
+    /// The path, options and bytes of a [small](Upload::is_small) append.
+    pub fn small_append(&self) -> Option<(&[u8], UploadOptions, &[Bytes])> {
+        let is_small_append =
+            self.options.existing == ExistingFile::Append && self.is_small() && self.failure.is_none();
+        is_small_append.then_some((&self.path, self.options, &self.buffered))
     }
 }

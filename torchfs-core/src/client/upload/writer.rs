@@ -3,7 +3,6 @@
 use super::Upload;
 use super::guard::UploadGuard;
 use crate::error::{Error, ErrorKind, Result};
-use crate::meta::Attr;
 use bytes::BytesMut;
 use futures::future::BoxFuture;
 use std::io;
@@ -11,6 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::AsyncWrite;
 use tokio_util::sync::ReusableBoxFuture;
+use torchfs_protocol::meta::Attr;
 
 /// Bytes that are given to the upload at a time, however small the caller's buffers are.
 const BUFFER_BYTES: usize = 1024 * 1024;

@@ -11,13 +11,13 @@ use super::{ChangeQueue, is_recovering};
 use crate::client::{Client, Vfs};
 use crate::error::{Error, IfFound, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::PublishOp;
-use crate::meta::{
-    Attr, ChangedObject, DeferredOp, FeatureOp, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer,
-};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
+use torchfs_protocol::meta::publish::PublishOp;
+use torchfs_protocol::meta::{
+    Attr, ChangedObject, DeferredOp, FeatureOp, FileKind, MetaOp, MetaQuery, NewKind, QueryReply, SessionLayer,
+};
 
 /// Whether programs could conclude from an operation that the changes before it are stored. That includes removals: a job
 /// deletes its old checkpoint after it has written a new one.
@@ -154,16 +154,15 @@ impl ChangeQueue {
     }
 }
 
+#[doc(hidden)]
 impl Client {
     /// As [`Client::sync`], but for the changes of all jobs of this client.
-    #[doc(hidden)]
     pub async fn sync_all_jobs(&self) -> Result<()> {
         let Some(queue) = self.queue() else { return Ok(()) };
         Box::pin(queue.sync(|refusal| !refusal.is_inherited)).await
     }
 
     /// The error for the changes that this client has accepted and not stored, until they are replayed or discarded.
-    #[doc(hidden)]
     pub fn own_refusal(&self) -> Option<Error> {
         self.queue()?.state.lock().refusal(|refusal| !refusal.is_inherited)
     }
@@ -172,7 +171,6 @@ impl Client {
 impl Vfs<'_> {
     /// Call this before a write is accepted, because many programs ignore the result of close(2).
     /// Fails like the file's commit if a refused or lost queue stops that.
-    #[doc(hidden)]
     pub async fn require_settled(self, file: InodeId) -> Result<()> {
         let Some(queue) = self.client.queue().filter(|queue| !queue.is_empty()) else { return Ok(()) };
         let job = LazyLock::new(Job::current);

@@ -1,9 +1,9 @@
 //! [`QueuedChange`]: one acknowledged operation in the write-back queue, with its content and its predicted attributes.
 
 use crate::ids::{InodeId, Version};
-use crate::meta::{Attr, MetaOp, Name, Timestamp};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use torchfs_protocol::meta::{Attr, MetaOp, Name, Timestamp};
 
 /// An accepted operation. `torchfs recover` decodes it, so a change needs a new version in `saved.rs`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub(super) struct QueuedChange {
     pub time: Timestamp,
     /// The inode that it creates, changes, moves or removes, with the later changes that are folded into it.
     pub attr: Attr,
-    /// Whether the inode must get exactly these attributes: see [`SequenceStep::shown`](crate::meta::SequenceStep).
+    /// Whether the inode must get exactly these attributes: see [`SequenceStep::shown`](torchfs_protocol::meta::SequenceStep).
     pub is_shown: bool,
     /// The first content of the file; empty for none.
     pub content: Bytes,

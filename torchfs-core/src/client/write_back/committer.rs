@@ -14,12 +14,12 @@ use crate::content::FileContent;
 use crate::error::Result;
 use crate::ids::InodeId;
 use crate::layout::Stripe;
-use crate::meta::{Content, DeferredOp, MetaOp, SequenceStep};
 use crate::stripe::StripeIo;
-use crate::waits::WaitCause;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
+use torchfs_protocol::meta::{Content, DeferredOp, MetaOp, SequenceStep};
+use torchfs_protocol::waits::WaitCause;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SequencePart {

@@ -5,8 +5,8 @@
 
 use super::change::QueuedChange;
 use crate::ids::InodeId;
-use crate::meta::MetaOp;
 use rustc_hash::FxHashMap;
+use torchfs_protocol::meta::MetaOp;
 
 /// For each change, its inode. One that these changes create is replaced by the nearest directory above it that they do not.
 pub(super) fn destinations(changes: &[QueuedChange]) -> Vec<InodeId> {

@@ -9,8 +9,8 @@ use super::admission::touched_inodes;
 use super::state::DirectRequest;
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::publish::PublishOp;
-use crate::meta::{DeferredOp, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
+use torchfs_protocol::meta::publish::PublishOp;
+use torchfs_protocol::meta::{DeferredOp, FileKind, MetaOp, MetaRequest, MetaResponse, OpReply};
 
 /// Whether a request may overtake the queue: it changes no files.
 fn overtakes(request: &MetaRequest) -> bool {

@@ -12,10 +12,10 @@ use crate::client::{Client, File};
 use crate::content::FileContent;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{Attr, ContentChange, IfExists, MetaOp, Name, NewInode, SetTime};
-use crate::settings::PACK_BYTES_MAX;
 use bytes::Bytes;
 use std::sync::Arc;
+use torchfs_protocol::meta::{Attr, ContentChange, IfExists, MetaOp, Name, NewInode, SetTime};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Whether all bytes of the file are staged, and few enough for the queue.
 fn is_first_content(state: &OpenFileState) -> bool {

@@ -8,12 +8,12 @@ use super::ChangeQueue;
 use super::state::{Grant, HeldDirectory};
 use crate::error::{ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, OpReply, RESERVED_INODES};
-use crate::settings::META_ATTEMPT_DEADLINE;
 use futures::future::BoxFuture;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
+use torchfs_protocol::meta::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, OpReply, RESERVED_INODES};
+use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 
 /// Pause after a return that metadata has not confirmed.
 const RETURN_PAUSE: Duration = Duration::from_secs(1);

@@ -8,7 +8,6 @@ tokio::task_local! {
 }
 
 /// The programs that may rely on each other's changes. All calls outside of a scope belong to the default job.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Job {
     pub(super) id: u64,

@@ -45,14 +45,8 @@ use super::{Client, Inner, Vfs};
 use crate::AsPath;
 use crate::error::{Context, Result};
 use crate::ids::InodeId;
-use crate::meta::{
-    Attr, ChangedObject, DeferredOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply,
-    QueryReply, SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
-};
 use crate::namespace::{ChangeAcceptor, shown};
-use crate::patience::Patience;
 use crate::stripe::StripeIo;
-use crate::waits::{WaitCause, waiting_for};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use granter::{GrantRequest, PendingGrant};
@@ -66,6 +60,12 @@ use std::sync::{Arc, Weak};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use torchfs_protocol::meta::{
+    Attr, ChangedObject, DeferredOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply,
+    QueryReply, SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
+};
+use torchfs_protocol::patience::Patience;
+use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// Obstacles that an operation tries to overcome before it goes to metadata. Waits for room do not count.
 const OBSTACLES_MAX: usize = 8;

@@ -9,14 +9,14 @@ use super::state::{ChangeEffects, Grant, HeldDirectory, QueueState, QueuedName};
 use crate::client::recovery::queue_mark::MarkKey;
 use crate::error::ErrorKind;
 use crate::ids::{InodeId, Version};
-use crate::meta::{
-    Attr, AttrChange, DELEGATED_DEPTH_MAX, FileKind, IfExists, MetaOp, MetaQuery, MetaSession, Name, NewInode, NewKind,
-    OpReply, QueryReply, RenameMode, SetTime, Timestamp,
-};
-use crate::settings::PATH_BYTES_MAX;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
+use torchfs_protocol::meta::{
+    Attr, AttrChange, DELEGATED_DEPTH_MAX, FileKind, IfExists, MetaOp, MetaQuery, MetaSession, Name, NewInode, NewKind,
+    OpReply, QueryReply, RenameMode, SetTime, Timestamp,
+};
+use torchfs_protocol::settings::PATH_BYTES_MAX;
 
 const SGID: u32 = 0o2000;
 

@@ -3,18 +3,18 @@
 //! A record is synced after each change is applied. So a crash leaves at most one change that is applied and not
 //! recorded.
 
-use crate::blocking::blocking;
 use crate::client::recovery::record_frame;
 use crate::error::{Error, ErrorKind, IoContext, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::Timestamp;
-use crate::private_dir;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
 use std::io::{Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::PathBuf;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::Timestamp;
+use torchfs_protocol::private_dir;
 
 const MAGIC: &[u8; 8] = b"TFSREPLY";
 

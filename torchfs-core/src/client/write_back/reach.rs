@@ -7,9 +7,9 @@ use super::change::QueuedChange;
 use super::job::Job;
 use crate::client::recovery::queue_mark::MarkKey;
 use crate::ids::InodeId;
-use crate::meta::{ChangedObject, FileKind, MetaOp};
 use rustc_hash::{FxHashMap, FxHashSet};
 use std::collections::BTreeSet;
+use torchfs_protocol::meta::{ChangedObject, FileKind, MetaOp};
 
 /// Who has queued a change, and where.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -8,7 +8,7 @@ use super::ChangeQueue;
 use super::state::QueueState;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{ChangedObject, FORMAT_LEVEL_14, WRITE_BACK_INODE, WatchAnswer};
+use torchfs_protocol::meta::{ChangedObject, FORMAT_LEVEL_14, WRITE_BACK_INODE, WatchAnswer};
 
 impl ChangeQueue {
     /// Returns `false` if no token of the cluster has a scope. It asks again only after tokens have changed.

@@ -13,18 +13,18 @@ use super::job::Job;
 use super::reach::{ChangeOrigin, LossReach, independent_groups};
 use super::saved::counted_changes;
 use super::state::QueueRefusal;
-use crate::blocking::blocking;
 use crate::client::recovery::entries::RecoveryEntry;
 use crate::client::recovery::queue_mark::MarkHold;
 use crate::client::recovery::store::RecoveryStore;
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::text::shell_quoted;
 use rustc_hash::FxHashSet;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::text::shell_quoted;
 
 /// How often the statistics learn that a queue was replayed or discarded. Calls look for themselves.
 const SETTLED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,6 @@ const CHECKS_PER_SAVE: usize = 3;
 
 /// Keeps the client's dirty marker set for changes that the caller has accepted and not committed. If the process dies
 /// meanwhile, they count as a lost queue.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct QueueMarkGuard {
     queue: Option<Arc<ChangeQueue>>,

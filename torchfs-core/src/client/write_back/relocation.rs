@@ -6,9 +6,9 @@
 use super::change::QueuedChange;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, WRITE_BACK_INODE};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
+use torchfs_protocol::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, WRITE_BACK_INODE};
 
 /// In the creates, this number stands for the other directory. No inode has it.
 pub(super) const TARGET: InodeId = WRITE_BACK_INODE;

@@ -16,12 +16,12 @@ use crate::client::writing::small_writes::{SmallContent, SmallWriteLocation, wri
 use crate::client::{Client, UnsavedWrite};
 use crate::error::{Error, ErrorKind, IfFound, Result};
 use crate::ids::{InodeId, Version};
-use crate::meta::{
-    Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode, SetTime,
-};
-use crate::settings::{BATCH_OPS_MAX, PACK_BYTES_MAX};
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
+use torchfs_protocol::meta::{
+    Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, RenameMode, SetTime,
+};
+use torchfs_protocol::settings::{BATCH_OPS_MAX, PACK_BYTES_MAX};
 
 /// Maximum number of omitted changes in a message.
 const OMISSIONS_SHOWN_MAX: usize = 20;

@@ -7,12 +7,6 @@ use crate::client::{Client, UnsavedWrite, unsaved_writes};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
 use crate::layout::Profile;
-use crate::meta::hooked::{HookedMeta, MetaHooks};
-use crate::meta::{
-    Attr, AttrChange, Command, ContentChange, FileKind, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode,
-    NewKind, RenameMode, Timestamp,
-};
-use crate::shard::memory::MemoryStores;
 use async_trait::async_trait;
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -22,6 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::hooked::{HookedMeta, MetaHooks};
+use torchfs_protocol::meta::{
+    Attr, AttrChange, Command, ContentChange, FileKind, IfExists, MetaOp, MetaResponse, MetaStore, Name, NewInode,
+    NewKind, RenameMode, Timestamp,
+};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// All files have this time and one of few sizes, as in shards. Only their bytes differ.
 const MTIME: Timestamp = Timestamp { seconds: 1000, nanos: 0 };

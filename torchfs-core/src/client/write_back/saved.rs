@@ -4,7 +4,6 @@
 //! format that was ever written must stay readable.
 
 use super::change::QueuedChange;
-use crate::blocking::blocking;
 use crate::client::UnsavedWrite;
 use crate::client::recovery::record::RecoveryRecord;
 use crate::client::recovery::store::RecoveryStore;
@@ -12,10 +11,11 @@ use crate::client::writing::staging::Staging;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{InodeId, Version};
 use crate::messages::counted;
-use crate::meta::{Name, WRITE_BACK_INODE};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use torchfs_protocol::blocking::blocking;
+use torchfs_protocol::meta::{Name, WRITE_BACK_INODE};
 
 /// Another format gets another variant. The programs that have made the changes follow it, except in a queue of 0.4.
 #[derive(Serialize, Deserialize)]
@@ -73,10 +73,10 @@ pub(super) fn counted_changes(count: usize) -> String {
 mod tests {
     use super::*;
     use crate::layout::Profile;
-    use crate::meta::{
+    use torchfs_corpus::Corpus;
+    use torchfs_protocol::meta::{
         Attr, AttrChange, ContentChange, FileKind, IfExists, MetaOp, NewInode, NewKind, SetTime, Timestamp,
     };
-    use torchfs_corpus::Corpus;
 
     #[test]
     fn no_bytes_of_a_saved_queue_crash_a_process() {

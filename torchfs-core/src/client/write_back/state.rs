@@ -13,8 +13,6 @@ use crate::client::recovery::entries::{RecoveryEntry, UnsavedWrite};
 use crate::error::{Error, Result};
 use crate::ids::InodeId;
 use crate::layout::Profile;
-use crate::meta::{Attr, DelegationId, FileKind, MetaOp, Name};
-use crate::settings::BATCH_OPS_MAX;
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
@@ -24,6 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
+use torchfs_protocol::meta::{Attr, DelegationId, FileKind, MetaOp, Name};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
 
 /// A sequence takes changes for this long, unless a caller waits for it.
 const SEQUENCE_TIME: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@ use super::ChangeQueue;
 use super::state::QueueState;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::InodeId;
-use crate::meta::{Attr, Content, FileKind, MetaQuery, Name, QueryReply};
+use torchfs_protocol::meta::{Attr, Content, FileKind, MetaQuery, Name, QueryReply};
 
 /// Where the answer to a query comes from.
 enum AnswerSource {

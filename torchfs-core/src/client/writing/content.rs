@@ -3,11 +3,11 @@
 use crate::content::FileContent;
 use crate::error::{Error, ErrorKind, Result};
 use crate::layout::{Extent, Profile, Stripe, StripeShape};
-use crate::meta::{ContentChange, SetTime, Timestamp};
 use crate::stripe::{PackedFile, PackedStripe, StripeIo};
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use std::ops::Range;
+use torchfs_protocol::meta::{ContentChange, SetTime, Timestamp};
 
 /// Ranges of a file, and their bytes one after the other.
 #[derive(Debug)]
@@ -57,7 +57,6 @@ impl WrittenContent {
 
     /// The extents of another file, for a copy that shares its stripes. Its commit fails with `Stale` if no file uses
     /// one of them any more. Fails with `Unsupported` if the file has bytes that are only at an origin.
-    #[doc(hidden)]
     pub fn shared_with(file: &FileContent) -> Result<Self> {
         let at_origin = || Error::new(ErrorKind::Unsupported, "bytes that are only at their origin cannot be shared");
         let extents = file.range(0..file.attr().size)?.shared_extents(0).ok_or_else(at_origin)?;

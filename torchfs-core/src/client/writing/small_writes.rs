@@ -6,12 +6,12 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::gather::Batcher;
 use crate::ids::InodeId;
 use crate::layout::{Profile, Stripe, StripeShape};
-use crate::meta::ContentChange;
-use crate::settings::PACK_BYTES_MAX;
 use crate::stripe::{PackedStripe, StripeIo, StripePacker};
 use bytes::Bytes;
 use futures::future::join_all;
 use std::time::Duration;
+use torchfs_protocol::meta::ContentChange;
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// Time limit for a small write, including the previous batch. A batch has up to 64 MiB, and its links may be slow. If its
 /// nodes make no progress, it fails much sooner.

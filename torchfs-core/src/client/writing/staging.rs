@@ -14,12 +14,9 @@
 
 mod checksums;
 
-use crate::buffer_pool::{self, PooledBuffer};
 use crate::cache::{CHUNK_BYTES, Cache, DiskHealth, ReadCheck, UNWRITTEN_UNITS_MAX, Writers, nameless_file};
 use crate::error::{Context, Error, ErrorKind, IoContext, Result};
 use crate::layout::Profile;
-use crate::private_dir;
-use crate::settings::SHARD_BYTES_MAX;
 use bytes::Bytes;
 use checksums::StagedChecksums;
 use parking_lot::Mutex;
@@ -28,6 +25,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use torchfs_protocol::buffer_pool::{self, PooledBuffer};
+use torchfs_protocol::private_dir;
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 /// Small writes share blocks of this size. Disk space is released in the same unit.
 pub(in crate::client) const BLOCK_BYTES: usize = 64 * 1024;
@@ -135,7 +135,7 @@ impl Staging {
         let staging = Staging::within(share_bytes, cache.dir().join("staging"), Some(cache));
         // Then writes need no descriptor later. After a failure, the first write tries again and reports the error.
         let opening = staging.clone();
-        crate::blocking::blocking(move || opening.block(0, PreferredStorage::Disk).map(drop)).await.ok();
+        torchfs_protocol::blocking::blocking(move || opening.block(0, PreferredStorage::Disk).map(drop)).await.ok();
         staging
     }
 

@@ -2,10 +2,10 @@
 
 use super::{LockTable, LockedFile};
 use crate::ids::InodeId;
-use crate::meta::FileLock;
 use std::collections::HashSet;
 use std::fmt::Debug;
 use std::sync::Arc;
+use torchfs_protocol::meta::FileLock;
 
 /// A lock that a program holds, or the last request of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -22,9 +22,9 @@ pub trait LockWitness: Debug + Send + Sync {
     fn locks_changed(&self, ino: InodeId, entries: HashSet<LockEntry>);
 }
 
+#[doc(hidden)]
 impl LockTable {
     /// Does nothing if the table has a witness.
-    #[doc(hidden)]
     pub fn set_witness(&self, witness: &'static dyn LockWitness) {
         self.witness.get_or_init(|| witness);
     }
@@ -39,7 +39,6 @@ impl LockTable {
 
     /// Takes over the entries of an earlier process, and makes metadata agree with them. The requests that were waiting
     /// must be repeated.
-    #[doc(hidden)]
     pub async fn restore(self: &Arc<Self>, ino: InodeId, entries: &[LockEntry]) {
         {
             let mut state = self.state.lock();

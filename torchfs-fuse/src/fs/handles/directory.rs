@@ -8,7 +8,7 @@ use crate::journal::JournalSlot;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use torchfs_core::InodeId;
-use torchfs_core::meta::{DirEntry, Name};
+use torchfs_protocol::meta::{DirEntry, Name};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The offset after `..`. The offset after `.` is 1.

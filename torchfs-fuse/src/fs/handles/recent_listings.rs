@@ -7,7 +7,7 @@ use super::directory::{ListingCursor, ListingPage, offset_after};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Name;
+use torchfs_protocol::meta::Name;
 
 /// The names of at least this many sent entries are remembered, and of at most twice as many.
 const NAMES_MIN: usize = 100_000;

@@ -5,7 +5,7 @@
 
 use super::KernelCache;
 use torchfs_core::InodeId;
-use torchfs_core::meta::Attr;
+use torchfs_protocol::meta::Attr;
 
 /// Maximum number of remembered pairs of a user and a group.
 const MEMBERSHIPS_MAX: usize = 4096;

@@ -5,7 +5,7 @@
 
 use super::KernelCache;
 use torchfs_core::InodeId;
-use torchfs_core::meta::{Attr, FileKind};
+use torchfs_protocol::meta::{Attr, FileKind};
 
 /// What the kernel may use of an inode without a request, although another client can change it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

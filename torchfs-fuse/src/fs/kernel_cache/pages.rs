@@ -14,9 +14,9 @@ use crate::fs::handles::OpenFile;
 use crate::fs::preload_trial::{PreloadTrial, WITNESS_INTERVAL};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use torchfs_core::meta::Attr;
 use torchfs_core::policy::DataFile;
 use torchfs_core::{Client, File, FileKey, InodeId, Version};
+use torchfs_protocol::meta::Attr;
 
 /// Files of this size and above are not stored: reading their content takes longer than the kernel's request.
 const STORED_BYTES_MAX: u64 = 1024 * 1024;
@@ -254,7 +254,7 @@ mod tests {
     use crate::fs::special::ControlInode;
     use std::sync::Arc;
     use std::time::{Duration, SystemTime};
-    use torchfs_core::meta::FileKind;
+    use torchfs_protocol::meta::FileKind;
 
     const INO: InodeId = InodeId(7);
     const OLD: Version = Version(3);

@@ -10,9 +10,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use torchfs_core::meta::AttrChange;
 use torchfs_core::namespace::refuse_frozen;
 use torchfs_core::{ErrorKind, File, InodeId, PeriodicCommits, Result};
+use torchfs_protocol::meta::AttrChange;
 
 /// Below this size, waiting for the cluster takes longer than sending the content.
 const SMALL_FILE_BYTES: u64 = 256 * 1024;

@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
-use torchfs_core::meta::Attr;
-use torchfs_core::serial::SerialMutex;
 use torchfs_core::{File, InodeId, Result};
+use torchfs_protocol::meta::Attr;
+use torchfs_protocol::serial::SerialMutex;
 
 /// Maximum number of files that stay open after a read.
 const RECENT_MAX: usize = 256;

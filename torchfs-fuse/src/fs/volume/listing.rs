@@ -6,8 +6,8 @@ use crate::fs::special::ControlInode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
-use torchfs_core::meta::{Attr, FileKind, Name};
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::meta::{Attr, FileKind, Name};
 
 /// Number of entries per request to metadata.
 const PAGE_ENTRIES: u32 = if cfg!(test) { 7 } else { 1024 };

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::runtime::Runtime;
 use torchfs_core::Client;
-use torchfs_core::meta::{IfExists, NewInode, NewKind};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::{IfExists, NewInode, NewKind};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 #[derive(Clone, Debug)]
 enum DirectoryStep {

@@ -5,8 +5,8 @@
 use super::Volume;
 use crate::fs::signals::SignalWatch;
 use std::sync::Arc;
-use torchfs_core::meta::{Attr, FileLock, LockAction, LockMode};
 use torchfs_core::{InodeId, Result};
+use torchfs_protocol::meta::{Attr, FileLock, LockAction, LockMode};
 
 impl Volume {
     /// Acquires a lock, at once ([`LockAction::Try`]) or when it is free ([`LockAction::Queue`]). Returns whether it is

@@ -12,9 +12,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use torchfs_core::blocking::blocking;
 use torchfs_core::client::report_loss_offline;
 use torchfs_core::{Client, Context, Error, ErrorKind, File, InodeId, Result};
+use torchfs_protocol::blocking::blocking;
 
 /// Files that are restored at a time.
 const FILES_MAX: usize = 64;

@@ -5,9 +5,9 @@ use crate::fs::caller::Caller;
 use crate::fs::kernel_cache::KernelNotifier;
 use std::io;
 use torchfs_core::Version;
-use torchfs_core::meta::{ChangedObject, NewKind};
-use torchfs_core::shard::memory::MemoryStores;
 use torchfs_meta::state::StandaloneMetaStore;
+use torchfs_protocol::meta::{ChangedObject, NewKind};
+use torchfs_protocol::shard::memory::MemoryStores;
 
 /// Records which inodes were invalidated.
 #[derive(Clone, Debug, Default)]

@@ -2,9 +2,9 @@
 
 use super::Volume;
 use crate::fs::special::{ControlInode, FROZEN_ATTRIBUTE};
-use torchfs_core::meta::publish::is_content_attribute;
-use torchfs_core::meta::{XattrMode, XattrName};
 use torchfs_core::{Error, ErrorKind, InodeId, Result};
+use torchfs_protocol::meta::publish::is_content_attribute;
+use torchfs_protocol::meta::{XattrMode, XattrName};
 
 impl Volume {
     pub async fn set_xattr(&self, ino: InodeId, name: XattrName, value: Vec<u8>, mode: XattrMode) -> Result<()> {

@@ -11,7 +11,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use torchfs_core::{Error, ErrorKind, IfFound, IoContext, Result, ShardId};
+use torchfs_core::{Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::IfFound;
 use tracing::{info, warn};
 
 /// Concurrent fsyncs. ext4 then combines several into one commit, which halves the time of a checkpoint.

@@ -14,10 +14,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use tempfile::TempDir;
-use torchfs_core::checksum::block_checksums;
-use torchfs_core::shard::{ShardRead, ShardStore};
 use torchfs_core::{ClusterId, NodeId, StripeId};
 use torchfs_corpus::Corpus;
+use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::shard::{ShardRead, ShardStore};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 

@@ -5,8 +5,8 @@
 
 use super::super::format::HEADER_BYTES;
 use crate::disk::format::{array_at, u32_at};
-use torchfs_core::settings::SHARD_BYTES_MAX;
 use torchfs_core::{Error, ErrorKind, Result, ShardId, StripeId};
+use torchfs_protocol::settings::SHARD_BYTES_MAX;
 
 /// Bytes that a device writes atomically.
 pub const PAGE_BYTES: usize = 4096;

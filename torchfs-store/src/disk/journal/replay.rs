@@ -11,7 +11,8 @@ use crate::engine::StoreIdentity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;
-use torchfs_core::{Context, Error, ErrorKind, IfFound, IoContext, Result, ShardId, private_dir};
+use torchfs_core::{Context, Error, ErrorKind, IoContext, Result, ShardId};
+use torchfs_protocol::{IfFound, private_dir};
 use tracing::{info, warn};
 
 /// A segment found at start.

@@ -9,7 +9,8 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use torchfs_core::{Context, IfFound, IoContext, Result, private_dir};
+use torchfs_core::{Context, IoContext, Result};
+use torchfs_protocol::{IfFound, private_dir};
 
 /// Size of the writes that fill a new segment with zeros.
 const ZEROS_BYTES: usize = 1 << 20;

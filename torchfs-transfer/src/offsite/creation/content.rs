@@ -10,8 +10,8 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use torchfs_core::client::bulk::StreamRoom;
 use torchfs_core::layout::Profile;
-use torchfs_core::settings::PACK_BYTES_MAX;
 use torchfs_core::{Client, Error, InodeId, Result};
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// An entry to create.
 pub struct ReceivedItem {

@@ -8,9 +8,10 @@ use crate::scratch::ScratchTable;
 use futures::FutureExt;
 use futures::future::join;
 use serde::{Deserialize, Serialize};
-use torchfs_core::meta::ContentHash;
-use torchfs_core::{Error, ErrorKind, IfFound, Result};
+use torchfs_core::{Error, ErrorKind, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::ContentHash;
 
 pub struct ExistingObject {
     pub object: ObjectInfo,

@@ -7,8 +7,8 @@ use futures::TryStreamExt;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use torchfs_core::Result;
-use torchfs_core::meta::Name;
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::meta::Name;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedObject {

@@ -19,10 +19,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use torchfs_core::meta::ContentHash;
-use torchfs_core::settings::PACK_BYTES_MAX;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, Result};
+use torchfs_core::{Client, Error, ErrorKind, Result};
 use torchfs_objects::ObjectTarget;
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::ContentHash;
+use torchfs_protocol::settings::PACK_BYTES_MAX;
 
 /// An entry of any kind, and the object with its key.
 pub struct ExportItem {

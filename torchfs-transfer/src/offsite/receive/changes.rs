@@ -4,10 +4,10 @@ use crate::exclusions::Exclusions;
 use crate::offsite::comparison::{PlannedRemoval, ReceivePlan};
 use crate::offsite::entry::{report_path, split_path};
 use crate::sync::cluster_removal::ClusterRemoval;
-use torchfs_core::meta::{DirEntry, MetaOp, Name};
-use torchfs_core::settings::BATCH_OPS_MAX;
-use torchfs_core::text::printable;
 use torchfs_core::{Client, Context, Result};
+use torchfs_protocol::meta::{DirEntry, MetaOp, Name};
+use torchfs_protocol::settings::BATCH_OPS_MAX;
+use torchfs_protocol::text::printable;
 
 /// Each may have an attribute of 64 KiB.
 const UPDATES_AT_A_TIME: usize = 128;

@@ -7,9 +7,10 @@ use crate::sync::report::frozen_target;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use torchfs_core::client::{SnapshotLineage, SortedWalk};
-use torchfs_core::meta::{Attr, FileKind, MetaOp, Name, SnapshotInfo, SnapshotState, XattrMode, snapshot_name};
-use torchfs_core::text::printable;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, InodeId, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, InodeId, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind, MetaOp, Name, SnapshotInfo, SnapshotState, XattrMode, snapshot_name};
+use torchfs_protocol::text::printable;
 
 pub struct ReceiveTarget<'a> {
     client: &'a Client,

@@ -13,10 +13,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use torchfs_core::meta::{FileKind, Name, Timestamp};
 use torchfs_core::namespace::TreeRoot;
-use torchfs_core::{Client, Error, ErrorKind, IfFound, IoContext, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, IoContext, RemotePath, Result};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{FileKind, Name, Timestamp};
 
 const NOT_REGULAR: &str =
     "is a symbolic link or special file, and is not read; `torchfs put -rL` copies what links lead to";

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio_util::io::StreamReader;
 use torchfs_core::client::bulk::StreamRoom;
-use torchfs_core::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, XattrMode, XattrName};
-use torchfs_core::{Client, Error, ErrorKind, IfFound, RemotePath, Result};
+use torchfs_core::{Client, Error, ErrorKind, RemotePath, Result};
+use torchfs_protocol::IfFound;
+use torchfs_protocol::meta::{Attr, FileKind, IfExists, MetaOp, Name, NewInode, NewKind, XattrMode, XattrName};
 
 const INPUT_XATTR: &str = "user.torchfs.unpacked";
 

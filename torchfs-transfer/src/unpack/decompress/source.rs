@@ -5,9 +5,9 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use torchfs_core::text::printable;
 use torchfs_core::{InodeId, RemotePath};
 use torchfs_objects::{ObjectInfo, ObjectSource};
+use torchfs_protocol::text::printable;
 
 /// Those without a decoder are listed too, so that their files fail instead of being copied.
 const EXTENSIONS: [&str; 9] = ["gz", "zst", "zstd", "bz2", "xz", "lz4", "lzma", "lz", "lzo"];

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use torchfs_core::ErrorKind;
 use torchfs_core::layout::Profile;
-use torchfs_core::shard::fault::Fault;
+use torchfs_protocol::shard::fault::Fault;
 
 impl UnpackRig {
     /// Returns the error that ends an archive, and the files that were unpacked. Checks that they are whole.

@@ -7,8 +7,8 @@ use crate::unpack::reader;
 use crate::{CompactOptions, Progress, UnpackOptions, UnpackReport, compact_if_due, compact_tree};
 use std::time::{Duration, SystemTime};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::MetaOp;
 use torchfs_core::{ErrorKind, InodeId};
+use torchfs_protocol::meta::MetaOp;
 
 const PACK: &str = "tar cf a.tar --sort=name -C source .; mkdir expected; tar xf a.tar -C expected";
 

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use torchfs_core::layout::Profile;
-use torchfs_core::meta::publish::TRANSACTION_OPS_MAX;
-use torchfs_core::meta::{AttrChange, IfExists, MetaOp, NewInode, NewKind, SetTime, Timestamp};
 use torchfs_core::{Error, ErrorKind, NodeId, Result, admin};
 use torchfs_meta::{MetaSettings, backup};
+use torchfs_protocol::meta::publish::TRANSACTION_OPS_MAX;
+use torchfs_protocol::meta::{AttrChange, IfExists, MetaOp, NewInode, NewKind, SetTime, Timestamp};
 use torchfs_transfer::{CompactOptions, CompactReport, Progress, compact_tree, copy_tree, recode_tree};
 
 const DISK_BYTES: u64 = 3 << 20;

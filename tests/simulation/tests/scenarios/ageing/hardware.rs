@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use torchfs_core::ErrorKind;
 use torchfs_core::admin::{self, Verdict};
 use torchfs_core::layout::{Extent, Profile, StripeShape};
-use torchfs_core::meta::{ContentChange, MetaOp};
 use torchfs_meta::MetaSettings;
+use torchfs_protocol::meta::{ContentChange, MetaOp};
 
 const FILE_BYTES: usize = 4 << 16;
 

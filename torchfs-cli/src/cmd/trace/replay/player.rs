@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use torchfs_core::IoContext;
-use torchfs_core::latency::Latency;
+use torchfs_protocol::latency::Latency;
 use torchfs_trace::{ReplayAction, ReplayPlan, ReplayStep};
 use torchfs_transfer::Progress;
 

@@ -6,13 +6,13 @@
 use crate::credentials::UserCredentials;
 use crate::error::Result;
 use crate::ids::InodeId;
-use crate::meta::{Attr, Timestamp};
 use crate::namespace::{IndexedNames, Namespace};
 use crate::policy::DataFile;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
+use torchfs_protocol::meta::{Attr, Timestamp};
 
 /// Concurrent metadata requests per catalog.
 pub(in crate::client) const QUESTIONS_AT_A_TIME: usize = 16;

@@ -6,9 +6,9 @@
 use super::{FileTable, FileTableBuilder, NO_STRIPE, TablePlace};
 use crate::error::Result;
 use crate::ids::FileKey;
-use crate::meta::FROZEN_VERSION;
 use crate::snapshot_index::{IndexRow, RowPlace, TreeSummary};
 use std::ops::RangeInclusive;
+use torchfs_protocol::meta::FROZEN_VERSION;
 
 impl FileTableBuilder {
     /// Appends rows in the order of their paths.

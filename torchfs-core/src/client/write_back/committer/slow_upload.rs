@@ -5,9 +5,9 @@
 
 use crate::client::write_back::ChangeQueue;
 use crate::error::{Error, ErrorKind};
-use crate::meta::DeferredOp;
 use std::time::Duration;
 use tokio::time::sleep;
+use torchfs_protocol::meta::DeferredOp;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
