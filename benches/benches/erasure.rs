@@ -100,7 +100,7 @@ fn verify(criterion: &mut Criterion) {
     };
     group.bench_function("unverified", |bencher| bencher.iter(|| read(&[0])));
     group.bench_function("by its hash", |bencher| bencher.iter(|| ShardHash::of(&read(&[0])[0])));
-    group.bench_function("by a spare shard", |bencher| {
+    group.bench_function("by an extra shard", |bencher| {
         bencher.iter(|| (ShardHash::of(&parity[1]), read(&[0, 5])[1] == parity[1]));
     });
     group.finish();

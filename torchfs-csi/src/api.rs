@@ -95,17 +95,17 @@ impl KubernetesApi {
         Ok(unless_missing(send(self.request(Method::DELETE, path)?).await)?.is_some())
     }
 
-    /// Returns when a wanted object has changed since `version`, or at the latest after `patience`.
+    /// Returns when a wanted object has changed since `version`, or at the latest after `wait_max`.
     pub async fn wait_for_change(
         &self,
         collection: &str,
         version: &str,
         is_wanted: impl Fn(&Value) -> bool,
-        patience: Duration,
+        wait_max: Duration,
     ) -> Result<()> {
-        let seconds = patience.as_secs().max(1);
+        let seconds = wait_max.as_secs().max(1);
         let path = format!("{collection}?watch=true&resourceVersion={version}&timeoutSeconds={seconds}");
-        let mut response = send(self.request(Method::GET, &path)?.timeout(patience + DEADLINE)).await?;
+        let mut response = send(self.request(Method::GET, &path)?.timeout(wait_max + DEADLINE)).await?;
         let mut unread = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(no_answer)? {
             unread.extend_from_slice(&chunk);

@@ -130,10 +130,10 @@ impl ClaimController<'_> {
         self.retries.extend(failures.into_iter().flatten());
         access?;
         let next_retry = self.retries.values().map(|retry| retry.at.saturating_duration_since(Instant::now())).min();
-        let patience = next_retry.unwrap_or(RETRY_PAUSE_MAX);
+        let wait_max = next_retry.unwrap_or(RETRY_PAUSE_MAX);
         tokio::select! {
-            changed = self.api.wait_for_change(CLAIMS, &claims.version, is_own_claim, patience) => changed,
-            changed = self.api.wait_for_change(VOLUMES, &volumes.version, is_own_volume, patience) => changed,
+            changed = self.api.wait_for_change(CLAIMS, &claims.version, is_own_claim, wait_max) => changed,
+            changed = self.api.wait_for_change(VOLUMES, &volumes.version, is_own_volume, wait_max) => changed,
         }
     }
 }

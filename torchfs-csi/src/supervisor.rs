@@ -19,7 +19,7 @@ use tonic::Status;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the last lines of the log may take.
-const LOG_PATIENCE: Duration = Duration::from_secs(1);
+const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// What `torchfs mount` logs before and after the cause of a restart.
 const RESTART_LINE: [&str; 2] = ["the server of the mount ", ": programs wait for the next one"];
 
@@ -64,7 +64,7 @@ pub async fn run(args: SupervisorArgs) -> Result<()> {
         outcome = supervise(&directory, server, &mut terminate) => outcome,
         never = args.weight.apply_forever(|message| directory.add_notice("MountWithoutWeight", message)) => match never {},
     };
-    let _ = timeout(LOG_PATIENCE, log).await;
+    let _ = timeout(LOG_TIMEOUT, log).await;
     outcome
 }
 

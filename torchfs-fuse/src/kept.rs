@@ -27,7 +27,7 @@ pub struct KeptMount {
     /// The cache directory of the client.
     pub cache_dir: PathBuf,
     /// How long a request waits for the takeover.
-    pub patience: Duration,
+    pub retry_timeout: Duration,
     /// Those of its [`Takeover`](torchfs_core::client::Takeover).
     pub refusals: watch::Sender<Option<Error>>,
     /// Ends the process if it cannot take over. It must neither reply to a request nor unmount.

@@ -77,8 +77,8 @@ const RESEND_TIME: Duration = Duration::from_secs(60);
 /// which drops the releases of files that were just closed, and when a waiting program is killed. Both are harmless.
 pub const LOG_FILTER: &str = "fuser=error,fuser::reply=off";
 
-/// Default of [`MountOptions::unmount_patience`].
-pub const UNMOUNT_PATIENCE: Duration = Duration::from_secs(60);
+/// Default of [`MountOptions::unmount_timeout`].
+pub const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of a mount.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ pub struct MountOptions {
     pub local_locks: bool,
     /// How long an unmount waits for a cluster that does not answer. Writes that are not stored by then are saved for
     /// `torchfs recover`.
-    pub unmount_patience: Duration,
+    pub unmount_timeout: Duration,
 }
 
 impl Default for MountOptions {
@@ -119,7 +119,7 @@ impl Default for MountOptions {
             kernel_ttl: Duration::from_secs(1),
             commit_interval: Duration::from_secs(5),
             local_locks: false,
-            unmount_patience: UNMOUNT_PATIENCE,
+            unmount_timeout: UNMOUNT_TIMEOUT,
         }
     }
 }
@@ -132,7 +132,7 @@ pub struct MountSession {
     ended: watch::Receiver<Option<Result<()>>>,
     tasks: TaskTracker,
     volume: Arc<Volume>,
-    unmount_patience: Duration,
+    unmount_timeout: Duration,
     /// The error of a failed connection to the cluster.
     failure: Arc<OnceLock<Error>>,
     /// Cancelled when the background tasks have ended.
@@ -244,7 +244,7 @@ fn start(
         ended,
         tasks,
         volume,
-        unmount_patience: options.unmount_patience,
+        unmount_timeout: options.unmount_timeout,
         failure: Arc::default(),
         is_served: CancellationToken::new(),
     };
@@ -265,7 +265,7 @@ impl MountSession {
     {
         let (volume, failure, mut ended) = (self.volume.clone(), self.failure.clone(), self.ended.clone());
         let (mountpoint, device) = (self.mountpoint.clone(), self.device.clone());
-        let (served, patience) = (self.is_served.clone().drop_guard(), self.unmount_patience);
+        let (served, unmount_timeout) = (self.is_served.clone().drop_guard(), self.unmount_timeout);
         async move {
             let _served = served;
             let work = async {
@@ -302,7 +302,7 @@ impl MountSession {
             };
             let end = async {
                 let _ = ended.wait_for(Option::is_some).await;
-                if let Err(error) = volume.commit_inherited(patience).await {
+                if let Err(error) = volume.commit_inherited(unmount_timeout).await {
                     let _ = failure.set(error);
                 }
             };
@@ -350,7 +350,7 @@ impl MountSession {
     }
 
     /// Returns after the file system is unmounted and all operations in flight are done. If the cluster does not answer
-    /// in [time](MountOptions::unmount_patience), writes that are not stored are saved for `torchfs recover`.
+    /// in [time](MountOptions::unmount_timeout), writes that are not stored are saved for `torchfs recover`.
     /// Fails if the connection to the kernel or to the cluster has failed.
     pub async fn wait(&self) -> Result<()> {
         let mut ended = self.ended.clone();
@@ -370,7 +370,7 @@ impl MountSession {
         self.drain(client).await.and(result)
     }
 
-    /// Waits for the operations in flight. If the cluster does not answer within `unmount_patience`, writes that are
+    /// Waits for the operations in flight. If the cluster does not answer within `unmount_timeout`, writes that are
     /// not stored are saved for `torchfs recover`.
     async fn drain(&self, client: &Client) -> Result<()> {
         let (began, mut answered) = (Instant::now(), Instant::now());
@@ -379,7 +379,7 @@ impl MountSession {
             if has_storage && timeout(PROBE_INTERVAL, client.fs_stat()).await.is_ok_and(|stat| stat.is_ok()) {
                 answered = Instant::now();
             }
-            if answered.elapsed() >= self.unmount_patience || began.elapsed() >= DRAIN_DEADLINE {
+            if answered.elapsed() >= self.unmount_timeout || began.elapsed() >= DRAIN_DEADLINE {
                 tracing::warn!("the cluster does not respond: saving unstored writes for `torchfs recover`");
                 client.stop_waiting();
                 break;

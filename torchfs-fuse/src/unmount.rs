@@ -2,7 +2,7 @@
 //!
 //! The mount names its own process, in extended attributes of its root directory that listxattr(2) does not return.
 
-use crate::UNMOUNT_PATIENCE;
+use crate::UNMOUNT_TIMEOUT;
 use crate::fs::special::{
     CACHE_ATTRIBUTE, COMMIT_ATTRIBUTE, KEEPER_ATTRIBUTE, PID_ATTRIBUTE, PID_NAMESPACE_ATTRIBUTE, QUEUE_ATTRIBUTE,
     RECORDED_ATTRIBUTE, UNLISTED_QUEUE,
@@ -38,7 +38,7 @@ const RECORDER_DEADLINE: Duration = Duration::from_secs(2);
 
 /// How long the process of a mount may run after the unmount. It stores written data, or saves it for `torchfs
 /// recover`.
-const END_DEADLINE: Duration = UNMOUNT_PATIENCE.saturating_add(Duration::from_secs(30));
+const END_DEADLINE: Duration = UNMOUNT_TIMEOUT.saturating_add(Duration::from_secs(30));
 
 /// How long the process of a mount usually takes to notice the unmount. Only later are other mounts of it searched.
 const DISCONNECT_QUIET: Duration = Duration::from_millis(200);

@@ -1,5 +1,5 @@
 //! [`DamageMonitor`]: detects when a running node reads damaged data. It records the damage for the next start, which
-//! sets the data aside and copies everything from the peers.
+//! quarantines the data and copies everything from the peers.
 
 use crate::disk_reserve::DiskReserve;
 use crate::identity::Incarnations;

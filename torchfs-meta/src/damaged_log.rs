@@ -1,4 +1,4 @@
-//! Finds the last readable entry in damaged stores that were set aside. The log is read from a copy, so that the
+//! Finds the last readable entry in damaged stores that were quarantined. The log is read from a copy, so that the
 //! original stays unchanged.
 
 use crate::kv::{ClosedSignal, DamagePolicy, Durability, FjallEngine, KvEngine, StoreOptions};

@@ -137,7 +137,7 @@ impl LeaderTasks {
         self.mark_silent_nodes_down(term).await?;
         self.promote_member().await?;
         self.reserve_stripe_ids(term).await?;
-        self.advance_horizon(term).await?;
+        self.advance_low_watermark(term).await?;
         self.expire_allocations().await?;
         self.server.expire_delegations().await?;
         self.expire_locks().await?;
@@ -244,15 +244,15 @@ impl LeaderTasks {
     }
 
     /// Gives up old stripes that no file names and no live client may still commit.
-    async fn advance_horizon(&self, term: u64) -> Result<(), MetaFault> {
+    async fn advance_low_watermark(&self, term: u64) -> Result<(), MetaFault> {
         let view = self.server.state.view()?;
         let next = state::next_stripe(&*view)?;
         let age = self.server.settings.abandoned_after;
         let aged = self.server.node_tracker.lock().for_term(term).stripes.aged(next, age, Instant::now());
         let Some(aged) = aged.filter(|_| self.knows_open_files()) else { return Ok(()) };
         let stripe = self.server.open_files.lock().oldest_uncommitted().map_or(aged, |oldest| oldest.min(aged));
-        if stripe > state::horizon(&*view)? {
-            self.server.proposer.propose_internal(InternalOp::AdvanceHorizon { stripe }).await?;
+        if stripe > state::low_watermark(&*view)? {
+            self.server.proposer.propose_internal(InternalOp::AdvanceLowWatermark { stripe }).await?;
         }
         Ok(())
     }

@@ -63,7 +63,7 @@ struct OpenedDirectory {
     directory_lock: DirectoryLock,
     incarnations: Arc<Incarnations>,
     security: Arc<NodeSecurity>,
-    /// The last entry that is readable in damaged stores that were set aside.
+    /// The last entry that is readable in damaged stores that were quarantined.
     damaged_log_end: Option<LogId>,
 }
 
@@ -305,7 +305,7 @@ async fn open(engine: Arc<dyn KvEngine>, config: &MetaConfig) -> Result<OpenedDi
     blocking(move || open_directory(&*engine, &config, config.accept_damage)).await
 }
 
-/// Opens the stores. Damaged stores are set aside. With `uses_damaged`, their readable part is used instead.
+/// Opens the stores. Damaged stores are quarantined. With `uses_damaged`, their readable part is used instead.
 fn open_directory(engine: &dyn KvEngine, config: &MetaConfig, uses_damaged: bool) -> Result<OpenedDirectory> {
     let directory = &config.data;
     let peers: BTreeSet<MetaId> = config.peers.keys().copied().collect();
@@ -315,7 +315,7 @@ fn open_directory(engine: &dyn KvEngine, config: &MetaConfig, uses_damaged: bool
     if uses_damaged {
         incarnations.restore_damaged()?;
     } else {
-        incarnations.set_damage_aside()?;
+        incarnations.quarantine_damage()?;
     }
     // A node that does not vote gets missing data from its peers anyway.
     let damage = if incarnations.is_admitted() { DamagePolicy::Refuse } else { DamagePolicy::Truncate };

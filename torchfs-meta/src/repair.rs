@@ -78,8 +78,8 @@ impl MetadataServer {
         self.adjust_tolerances(term, &cluster, &mut progress.settled).await?;
         if progress.freed.is_none_or(|at| at.elapsed() + LOOK_INTERVAL >= FREEING_INTERVAL) {
             progress.freed = Some(Instant::now());
-            let has_homeless = self.repairs.lock().for_term(term).lacks_places();
-            self.free_full_nodes(term, &cluster, has_homeless).await?;
+            let has_unplaceable = self.repairs.lock().for_term(term).lacks_places();
+            self.free_full_nodes(term, &cluster, has_unplaceable).await?;
         }
         Ok(())
     }

@@ -65,7 +65,7 @@ pub struct RepairPlanner {
     status: RepairStatus,
     /// Whether the last survey has a shard that can be read and that a node can take.
     can_repair: bool,
-    /// The homeless shards of the last survey that are good, and only wait to be drained.
+    /// The unplaceable shards of the last survey that are good, and only wait to be drained.
     postponed_shards: u64,
     /// When shards were stored, and their size.
     stored: VecDeque<(Instant, u64)>,
@@ -153,14 +153,14 @@ impl RepairPlanner {
         self.postponed_shards = 0;
         for repairable in survey.urgent {
             let readable_shards = if repairable.is_readable { repairable.shards.len() as u64 } else { 0 };
-            let homeless = self.assign_stripe(repairable, targets, policy);
-            self.can_repair |= homeless < readable_shards;
-            unassigned += homeless;
+            let unplaceable = self.assign_stripe(repairable, targets, policy);
+            self.can_repair |= unplaceable < readable_shards;
+            unassigned += unplaceable;
         }
         self.status = RepairStatus {
             waiting_shards: survey.shards,
             waiting_bytes: survey.bytes,
-            homeless_shards: survey.homeless_shards + unassigned,
+            homeless_shards: survey.unplaceable_shards + unassigned,
             unreadable_stripes: survey.unreadable_stripes,
             leaving_nodes: survey.leaving.into_iter().collect(),
             unbalanced_bytes: self.status.unbalanced_bytes,
@@ -198,7 +198,7 @@ impl RepairPlanner {
             None => stripe.nodes[index].filter(|_| !shards.contains(&(index as u8))),
         };
         let mut holders: Vec<NodeId> = (0..stripe.nodes.len()).filter_map(holder).collect();
-        let mut homeless = 0;
+        let mut unplaceable = 0;
         for &index in &shards {
             let shard = stripe.shard(index.into());
             if self.assigned.contains_key(&shard) {
@@ -229,19 +229,19 @@ impl RepairPlanner {
             let untried = choose(self.failed.get(&shard).map_or(&[], Vec::as_slice));
             let Some(node) = untried.or_else(|| self.failed.remove(&shard).and_then(|_| choose(&[]))) else {
                 self.postponed_shards += u64::from(can_wait);
-                homeless += 1;
+                unplaceable += 1;
                 continue;
             };
             if can_wait && targets.would_crowd(&stripe, &holders, node) {
                 targets.release(node, shard_bytes);
                 self.postponed_shards += 1;
-                homeless += 1;
+                unplaceable += 1;
                 continue;
             }
             holders.push(node);
             self.queues.entry(node).or_default().push_back(ShardMove { stripe: stripe.clone(), index });
         }
-        homeless
+        unplaceable
     }
 
     /// Adds the moves of a rebalancing. A stripe has one at a time, because each assumes that the other shards stay.
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_spare_node_a_shard_has_no_home() {
+    fn without_a_spare_node_a_shard_is_unplaceable() {
         let mut planner = RepairPlanner::default();
         planner.assign(survey(&[]), &mut targets(6), &LeastLoaded, Duration::ZERO);
         assert_eq!(planner.status().homeless_shards, 0);

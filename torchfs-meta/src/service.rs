@@ -638,7 +638,7 @@ impl MetaService for MetadataServer {
             let map = state::map_version(view)?;
             if state::restored_backup(view)?.is_some() {
                 // Shards of files that were stored after the backup look like garbage.
-                return Ok(HeartbeatReply { map, delete: Vec::new(), horizon: StripeId(0) });
+                return Ok(HeartbeatReply { map, delete: Vec::new(), low_watermark: StripeId(0) });
             }
             let mut delete = state::given_up_shards(view, node, DELETE_MAX)?;
             for times in deletable {
@@ -648,7 +648,7 @@ impl MetaService for MetadataServer {
                     break;
                 }
             }
-            Ok(HeartbeatReply { map, delete, horizon: state::horizon(view)? })
+            Ok(HeartbeatReply { map, delete, low_watermark: state::low_watermark(view)? })
         };
         Ok(self.read(reply).await?)
     }

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
     use tokio::sync::Semaphore;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// The batches that were served.
     type Groups = Arc<Mutex<Vec<Vec<u64>>>>;
@@ -139,7 +139,7 @@ mod tests {
     fn doubling() -> (Arc<Batcher<u64, u64>>, Arc<Semaphore>, Groups) {
         let (gate, groups) = (Arc::new(Semaphore::new(0)), Groups::default());
         let (to_pass, seen) = (gate.clone(), groups.clone());
-        let gather = Batcher::new(2 * PATIENCE, move |group: Vec<u64>| {
+        let gather = Batcher::new(2 * TIMEOUT, move |group: Vec<u64>| {
             let gate = to_pass.clone();
             seen.lock().push(group.clone());
             async move {
@@ -164,7 +164,7 @@ mod tests {
         gate.add_permits(2);
         let mut answers = Vec::new();
         for task in asked {
-            let answer = timeout(PATIENCE, task).await.expect("in time").expect("no panic");
+            let answer = timeout(TIMEOUT, task).await.expect("in time").expect("no panic");
             answers.push(answer.map_err(|error| error.kind()));
         }
         assert_eq!(answers, [Ok(2), Ok(22), Ok(24), Err(ErrorKind::NotFound)]);
@@ -176,19 +176,19 @@ mod tests {
         let (gather, gate, groups) = doubling();
         assert!(timeout(Duration::from_millis(20), gather.ask(1)).await.is_err(), "the gate is shut");
         gate.add_permits(2);
-        assert_eq!(timeout(PATIENCE, gather.ask(2)).await.expect("in time").expect("is served"), 4);
+        assert_eq!(timeout(TIMEOUT, gather.ask(2)).await.expect("in time").expect("is served"), 4);
         assert_eq!(*groups.lock(), [vec![1], vec![2]]);
     }
 
     #[tokio::test]
     async fn a_batch_that_panics_is_an_error_and_the_next_is_served() {
-        let gather = Batcher::new(2 * PATIENCE, |group: Vec<u64>| async move {
+        let gather = Batcher::new(2 * TIMEOUT, |group: Vec<u64>| async move {
             assert!(!group.contains(&0), "zero");
             group.into_iter().map(Ok).collect::<Vec<Result<u64>>>()
         });
-        let failed = timeout(PATIENCE, gather.ask(0)).await.expect("in time").expect_err("it panicked");
+        let failed = timeout(TIMEOUT, gather.ask(0)).await.expect("in time").expect_err("it panicked");
         assert_eq!(failed.kind(), ErrorKind::Cancelled);
-        assert_eq!(timeout(PATIENCE, gather.ask(5)).await.expect("in time").expect("is served"), 5);
+        assert_eq!(timeout(TIMEOUT, gather.ask(5)).await.expect("in time").expect("is served"), 5);
     }
 
     #[tokio::test(start_paused = true)]
@@ -212,7 +212,7 @@ mod tests {
         let (gather, gate, groups) = doubling();
         let all = (100..100 + 3 * GROUP_MAX as u64).map(|item| gather.ask(item));
         gate.add_permits(10);
-        let answers = timeout(PATIENCE, futures::future::join_all(all)).await.expect("in time");
+        let answers = timeout(TIMEOUT, futures::future::join_all(all)).await.expect("in time");
         assert!(answers.iter().all(Result::is_ok));
         let groups = groups.lock();
         assert!(groups.iter().all(|group| group.len() <= GROUP_MAX) && groups.len() <= 5, "{groups:?}");

@@ -53,13 +53,13 @@ pub mod metrics;
 #[cfg(feature = "network")]
 pub mod observe;
 #[cfg(feature = "network")]
-pub mod patience;
-#[cfg(feature = "network")]
 mod payload;
 pub mod placement;
 #[cfg(feature = "runtime")]
 pub mod private_dir;
 pub mod process_limit;
+#[cfg(feature = "network")]
+pub mod retry_timeout;
 #[cfg(feature = "network")]
 pub mod rpc;
 #[cfg(feature = "network")]

@@ -63,9 +63,9 @@ table! {
     CLIENT_WRITTEN_BYTES: Counter = "torchfs_client_written_bytes_total", "bytes stored on storage nodes, with parity";
     CLIENT_CHECKSUM_FAILURES: Counter = "torchfs_client_checksum_failures_total",
         "responses of storage nodes with a wrong checksum";
-    CLIENT_SPARE_REQUESTS: Counter = "torchfs_client_spare_requests_total",
+    CLIENT_HEDGED_REQUESTS: Counter = "torchfs_client_spare_requests_total",
         "hedged reads: requests for other shards, sent because a shard was late, missing or damaged";
-    CLIENT_SPARES_WON: Counter = "torchfs_client_spares_won_total", "hedged reads whose response a read used";
+    CLIENT_HEDGES_WON: Counter = "torchfs_client_spares_won_total", "hedged reads whose response a read used";
     CLIENT_METADATA_HITS: Counter = "torchfs_client_metadata_hits_total", "metadata requests served from memory";
 
     // The disk cache of a client.
@@ -82,7 +82,7 @@ table! {
         "prefetched files that were evicted before they were opened";
     CACHE_DISK_FAILURES: Counter = "torchfs_cache_disk_failures_total",
         "reads and writes of the cache's disk that failed or returned wrong bytes";
-    CACHE_DISK_SET_ASIDE: Gauge = "torchfs_cache_disk_set_aside", "1 while the cache disk is disabled, otherwise 0";
+    CACHE_DISK_DISABLED: Gauge = "torchfs_cache_disk_set_aside", "1 while the cache disk is disabled, otherwise 0";
 
     // The cache group of a client.
     GROUP_READ_BYTES: Counter = "torchfs_group_read_bytes_total",

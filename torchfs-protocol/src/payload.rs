@@ -37,7 +37,7 @@ impl From<Vec<u8>> for Payload {
 
 impl Serialize for Payload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match set_aside(&self.0) {
+        match detach(&self.0) {
             Some(Ok(reference)) => reference.serialize(serializer),
             Some(Err(PayloadTooLong)) => Err(serde::ser::Error::custom("payload longer than a frame can hold")),
             None => self.0.serialize(serializer),
@@ -80,7 +80,7 @@ thread_local! {
     static SCOPE: RefCell<FrameScope> = const { RefCell::new(FrameScope::None) };
 }
 
-fn set_aside(bytes: &Bytes) -> Option<Result<PayloadRef, PayloadTooLong>> {
+fn detach(bytes: &Bytes) -> Option<Result<PayloadRef, PayloadTooLong>> {
     SCOPE.with_borrow_mut(|scope| {
         let FrameScope::Outgoing(payloads) = scope else { return None };
         let (Ok(index), Ok(length)) = (u32::try_from(payloads.len()), u32::try_from(bytes.len())) else {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn inside_a_frame_it_is_set_aside_and_handed_out_uncopied() {
+    fn inside_a_frame_it_is_detached_and_handed_out_uncopied() {
         let pair = (Payload::from(vec![1, 2, 3]), Payload::from(vec![4, 5]));
         let (message, payloads) = collecting(|| postcard::to_vec(&pair).expect("serializes"));
         assert_eq!(message, [0, 3, 1, 2]);

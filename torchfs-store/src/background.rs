@@ -27,7 +27,7 @@ pub(crate) struct BackgroundWork {
     pub(crate) stripes: StripeIo,
     pub(crate) number: watch::Receiver<NodeId>,
     /// Stripes below it can no longer be committed. `None` until the leader has told it.
-    pub(crate) horizon: watch::Receiver<Option<StripeId>>,
+    pub(crate) low_watermark: watch::Receiver<Option<StripeId>>,
     pub(crate) rate: Arc<BackgroundRate>,
     pub(crate) lock: MoveLock,
     pub(crate) control: ScrubControl,

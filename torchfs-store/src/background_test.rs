@@ -101,7 +101,7 @@ impl SmallCluster {
 
     pub(crate) fn background(&self) -> BackgroundWork {
         BackgroundWork {
-            horizon: watch::Sender::new(Some(StripeId(1))).subscribe(),
+            low_watermark: watch::Sender::new(Some(StripeId(1))).subscribe(),
             store: self.disk.clone(),
             meta: self.meta.clone(),
             stripes: self.stripes.clone(),

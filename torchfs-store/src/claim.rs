@@ -14,7 +14,7 @@ use torchfs_protocol::backoff::Backoff;
 use tracing::{info, warn};
 
 /// The low watermark that the leader sends between a restore and its confirmation.
-pub(crate) const RESTORED_HORIZON: StripeId = StripeId(0);
+pub(crate) const RESTORED_LOW_WATERMARK: StripeId = StripeId(0);
 
 /// The first and the longest pause between two passes.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -27,9 +27,10 @@ const SHARDS_AT_ONCE: u32 = 512;
 impl BackgroundWork {
     /// Runs passes from each restore until its confirmation.
     pub(crate) async fn keep_claiming(mut self) {
-        while self.horizon.wait_for(|horizon| *horizon == Some(RESTORED_HORIZON)).await.is_ok() {
+        while self.low_watermark.wait_for(|low_watermark| *low_watermark == Some(RESTORED_LOW_WATERMARK)).await.is_ok()
+        {
             let mut pauses = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-            while *self.horizon.borrow() == Some(RESTORED_HORIZON) {
+            while *self.low_watermark.borrow() == Some(RESTORED_LOW_WATERMARK) {
                 match self.claim_all().await {
                     Ok(0) => {}
                     Ok(shards) => {

@@ -7,7 +7,7 @@
 //!   confirm that it has the shard.
 
 use crate::background::{BackgroundWork, HOURLY_SHARDS};
-use crate::claim::RESTORED_HORIZON;
+use crate::claim::RESTORED_LOW_WATERMARK;
 use crate::heartbeat::delete_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,7 +47,7 @@ impl BackgroundWork {
             let followed = async {
                 let orders = self.meta.node_orders(self.store.identity().uuid).await?;
                 self.rate.set_for_repair(orders.repair_bytes_per_second);
-                self.delete_moved(if self.deletion_horizon().is_some() { &orders.moved } else { &[] }).await
+                self.delete_moved(if self.deletion_low_watermark().is_some() { &orders.moved } else { &[] }).await
             };
             if let Err(error) = followed.await {
                 tracing::debug!(%error, "cannot follow the orders of the leader");
@@ -57,8 +57,8 @@ impl BackgroundWork {
     }
 
     /// The low watermark; `None` while nothing may be deleted.
-    fn deletion_horizon(&self) -> Option<StripeId> {
-        self.horizon.borrow().filter(|horizon| *horizon != RESTORED_HORIZON)
+    fn deletion_low_watermark(&self) -> Option<StripeId> {
+        self.low_watermark.borrow().filter(|low_watermark| *low_watermark != RESTORED_LOW_WATERMARK)
     }
 
     /// Deletes shards of abandoned stripes below the low watermark, and copies of moved shards. Then removes empty
@@ -69,7 +69,7 @@ impl BackgroundWork {
 
     /// Goes on after a shard, until so many were in pages without garbage.
     async fn collect_some(&self, after: &mut Option<ShardId>, mut shards_left: usize) -> Result<usize> {
-        let Some(horizon) = self.deletion_horizon() else { return Ok(0) };
+        let Some(low_watermark) = self.deletion_low_watermark() else { return Ok(0) };
         let mut deleted = 0;
         while shards_left > 0 {
             let page = self.store.list(*after, LIST_ENTRIES_MAX as u32).await?;
@@ -79,7 +79,7 @@ impl BackgroundWork {
                 break;
             }
             let shards: Vec<ShardId> = page.iter().map(|stat| stat.shard).collect();
-            let old = shards.iter().copied().take_while(|shard| shard.stripe < horizon).collect();
+            let old = shards.iter().copied().take_while(|shard| shard.stripe < low_watermark).collect();
             match self.delete_abandoned(old).await? + self.delete_moved(&shards).await? {
                 0 => shards_left = shards_left.saturating_sub(shards.len()),
                 some => deleted += some,

@@ -35,10 +35,10 @@ const DAMAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a heartbeat waits for the file system's usage before it sends the last known value.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Sends heartbeats until the node cannot continue, and returns the reason. Updates `horizon` and `map` from the replies.
+/// Sends heartbeats until the node cannot continue, and returns the reason. Updates `low_watermark` and `map` from the replies.
 pub(crate) async fn run(
     membership: NodeRegistrar,
-    horizon: watch::Sender<Option<StripeId>>,
+    low_watermark: watch::Sender<Option<StripeId>>,
     map: watch::Sender<Option<MapVersion>>,
 ) -> Error {
     let mut sender = HeartbeatSender {
@@ -58,7 +58,7 @@ pub(crate) async fn run(
         }
         match sender.beat().await {
             Ok(reply) => {
-                horizon.send_replace(Some(reply.horizon));
+                low_watermark.send_replace(Some(reply.low_watermark));
                 map.send_if_modified(|known| known.replace(reply.map) != Some(reply.map));
             }
             // These two errors do not go away: the metadata belongs to another cluster, or another process has

@@ -180,7 +180,7 @@ impl StoreNode {
     ) -> Self {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (fail, failure) = watch::channel(None);
-        let (horizon, horizon_seen) = watch::channel(None);
+        let (low_watermark, low_watermark_seen) = watch::channel(None);
         let (map, map_seen) = watch::channel(None);
         let (addr, store) = (membership.addr.clone(), membership.store.clone());
 
@@ -191,7 +191,7 @@ impl StoreNode {
             meta: meta.clone(),
             stripes: StripeIo::new(meta.clone(), Arc::new(StorePool::new(meta.store().clone(), endpoint.clone()))),
             number: membership.number.subscribe(),
-            horizon: horizon_seen,
+            low_watermark: low_watermark_seen,
             rate: Arc::new(BackgroundRate::new(store.clone(), background_bytes_per_second)),
             lock: MoveLock::default(),
             control: ScrubControl::default(),
@@ -212,7 +212,7 @@ impl StoreNode {
         spawn(Box::pin(store.disk().clone().run()));
         let ended = stop.clone();
         spawn(Box::pin(async move {
-            let error = heartbeat::run(membership, horizon, map).await;
+            let error = heartbeat::run(membership, low_watermark, map).await;
             fail.send_replace(Some(error));
             // A node that cannot continue must not appear alive.
             ended.cancel();

@@ -30,7 +30,7 @@ use torchfs_protocol::shard::memory::MemoryStores;
 use torchfs_protocol::shard::{ScrubControl, ShardRead, ShardStore, ShardStores};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 struct FakeMeta {
@@ -77,7 +77,7 @@ impl FakeMeta {
             if let Some(beat) = self.state().beats.iter().find(|beat| wanted(beat)) {
                 return beat.clone();
             }
-            assert!(start.elapsed() < PATIENCE, "no heartbeat with {what}");
+            assert!(start.elapsed() < TIMEOUT, "no heartbeat with {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -145,7 +145,7 @@ impl MetaStore for FakeMeta {
         }
         state.delete.retain(|shard| !beat.deleted.contains(shard));
         state.beats.push(beat);
-        Ok(HeartbeatReply { map: MapVersion(1), delete: state.delete.clone(), horizon: StripeId(0) })
+        Ok(HeartbeatReply { map: MapVersion(1), delete: state.delete.clone(), low_watermark: StripeId(0) })
     }
 
     async fn watch(&self, _: Watch) -> Result<WatchAnswer> {
@@ -275,7 +275,7 @@ async fn a_node_started_before_its_metadata_waits_for_it() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert!(!starting.is_finished(), "it waits");
     let _serving = serve(FakeMeta::new(CLUSTER), TcpListener::bind(addr).await.expect("binds"));
-    let node = tokio::time::timeout(PATIENCE, starting).await.expect("in time").expect("no panic").expect("starts");
+    let node = tokio::time::timeout(TIMEOUT, starting).await.expect("in time").expect("no panic").expect("starts");
     node.shutdown().await;
 }
 
@@ -430,7 +430,7 @@ async fn a_node_that_has_lost_all_its_shards_refuses_to_start() {
     let node = StoreNode::start_with(meta.clone(), config, listener().await).await.expect("starts without them");
     let begin = tokio::time::Instant::now();
     while !meta.state().shards[0].is_bad {
-        assert!(begin.elapsed() < PATIENCE, "the missing shard is not reported");
+        assert!(begin.elapsed() < TIMEOUT, "the missing shard is not reported");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     node.shutdown().await;
@@ -452,7 +452,7 @@ async fn beats_go_on_after_failures_and_end_with_another_cluster() {
     meta.beat("anything", |_| true).await;
     assert!(tokio::time::timeout(Duration::from_millis(50), node.wait()).await.is_err(), "it goes on");
     meta.state().failure = Some(ErrorKind::WrongCluster);
-    let end = tokio::time::timeout(PATIENCE, node.wait()).await.expect("it ends");
+    let end = tokio::time::timeout(TIMEOUT, node.wait()).await.expect("it ends");
     assert_eq!(end.expect_err("with the reason").kind(), ErrorKind::WrongCluster);
     node.shutdown().await;
 }
@@ -464,7 +464,7 @@ async fn registration_waits_for_the_previous_process_and_fails_if_it_keeps_runni
     meta.state().refuse = 3;
     start(&meta, data.path()).await.expect("the one before has ended").shutdown().await;
     meta.state().refuse = usize::MAX;
-    let starting = tokio::time::timeout(PATIENCE, start(&meta, data.path())).await.expect("it gives up");
+    let starting = tokio::time::timeout(TIMEOUT, start(&meta, data.path())).await.expect("it gives up");
     let error = starting.expect_err("refused");
     assert!(error.kind() == ErrorKind::Exists && error.to_string().contains("somewhere else"), "{error}");
     assert_eq!(meta.state().registrations, 1);
@@ -520,18 +520,18 @@ async fn a_node_that_another_process_has_replaced_ends() {
     let meta = FakeMeta::new(CLUSTER);
     let node = start(&meta, data.path()).await.expect("starts");
     meta.state().failure = Some(ErrorKind::Exists);
-    let end = tokio::time::timeout(PATIENCE, node.wait()).await.expect("it ends");
+    let end = tokio::time::timeout(TIMEOUT, node.wait()).await.expect("it ends");
     assert_eq!(end.expect_err("with the reason").kind(), ErrorKind::Exists);
     let begin = tokio::time::Instant::now();
     while tokio::net::TcpStream::connect(node.addr()).await.is_ok() {
-        assert!(begin.elapsed() < PATIENCE, "it still listens");
+        assert!(begin.elapsed() < TIMEOUT, "it still listens");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn only_abandoned_stripes_below_the_horizon_are_collected() {
+async fn only_abandoned_stripes_below_the_low_watermark_are_collected() {
     let data = tempfile::tempdir().expect("temp directory");
     let store = DiskStore::open(data.path(), None).expect("opens");
     store.register(Registration { cluster: CLUSTER, node: NodeId(1) }).expect("registers");
@@ -543,10 +543,18 @@ async fn only_abandoned_stripes_below_the_horizon_are_collected() {
     let session = MetaSession::new(meta.clone());
     let stripes = StripeIo::new(session.clone(), Arc::new(MemoryStores::with_nodes(0)));
     let (lock, number) = (MoveLock::default(), watch::Sender::new(NodeId(1)).subscribe());
-    let horizon = watch::Sender::new(Some(StripeId(0x5001))).subscribe();
+    let low_watermark = watch::Sender::new(Some(StripeId(0x5001))).subscribe();
     let (rate, control) = (Arc::new(BackgroundRate::new(Arc::new(store.clone()), u64::MAX)), ScrubControl::default());
-    let collector =
-        BackgroundWork { horizon, store: Arc::new(store.clone()), meta: session, stripes, lock, number, rate, control };
+    let collector = BackgroundWork {
+        low_watermark,
+        store: Arc::new(store.clone()),
+        meta: session,
+        stripes,
+        lock,
+        number,
+        rate,
+        control,
+    };
     assert_eq!(collector.collect().await.expect("collects"), 2);
     let left: Vec<u64> = store.list(None, 10).await.expect("lists").iter().map(|stat| stat.shard.stripe.0).collect();
     assert_eq!(left, [2, 0x5000, 0x5001]);

@@ -7,7 +7,7 @@ use torchfs_core::{NodeId, Result, StripeId};
 use torchfs_protocol::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
 
 /// Stripes that were written without the node hold it while repair mends them. Repair looks every five seconds.
-const REPAIR_PATIENCE: Duration = Duration::from_secs(20);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node is ready when it is up, and has once since its start seen its own stripes fully redundant, and the others able to
 /// lose a node. A later loss of redundancy is the failure of another node, and would make all nodes unready together.
@@ -64,7 +64,7 @@ impl RedundancySearch {
     fn has_repair_stalled(&mut self, degraded: u64) -> bool {
         let earlier = self.fewest_degraded.filter(|(fewest, _)| *fewest <= degraded);
         let (_, since) = self.fewest_degraded.insert(earlier.unwrap_or((degraded, Instant::now())));
-        since.elapsed() >= REPAIR_PATIENCE
+        since.elapsed() >= REPAIR_TIMEOUT
     }
 
     /// Continues at the stripe that has stopped the last call.

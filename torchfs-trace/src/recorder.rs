@@ -19,7 +19,7 @@ const QUEUE_MAX: usize = 65_536;
 
 /// How long a read waits for entries. This limits the delay when a reader stops, and each read gets many entries at
 /// once.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Allows one recording at a time.
 #[derive(Debug, Default)]
@@ -126,7 +126,7 @@ impl TraceRecorder {
     pub async fn read(&self, len: usize) -> Bytes {
         if self.ready_bytes() == 0 && !self.is_stopped.load(Ordering::Acquire) {
             // After a timeout, the available entries are returned.
-            let _ = tokio::time::timeout(PATIENCE, self.filled.notified()).await;
+            let _ = tokio::time::timeout(TIMEOUT, self.filled.notified()).await;
         }
         // A read that returns less than requested has returned everything.
         if self.ready_bytes() < len {

@@ -17,7 +17,7 @@ use torchfs_core::layout::{Profile, Stripe};
 use torchfs_core::{Client, ClientBuilder, ClusterId, IoContext, MetaId, Result, ShardId};
 use torchfs_meta::raft::Compaction;
 use torchfs_meta::{MetaConfig, MetaNode, MetaSettings};
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::rpc::{Endpoint, MetaClient, StoreClient, StorePool};
 use torchfs_protocol::security::{CertificateAuthority, Encryption, Keyring, KnownCluster};
 use torchfs_protocol::shard::ScrubRequest;
@@ -302,20 +302,21 @@ pub async fn connect() -> Client {
 }
 
 /// Connects a client that waits for a cluster that does not answer, as a mount does.
-pub async fn connect_with_patience(limit: Duration) -> Client {
-    build_client(connect_meta().await.with_patience(Patience::new(limit)), Client::builder().patience(limit)).await
+pub async fn connect_with_retry_timeout(limit: Duration) -> Client {
+    build_client(connect_meta().await.with_retry_timeout(RetryTimeout::new(limit)), Client::builder().patience(limit))
+        .await
 }
 
 /// Connects a client with the credentials in a keyring. It waits for the cluster, as a mount does.
 /// Fails if the credentials are revoked.
-pub async fn connect_as(keyring: Keyring, patience: Duration) -> Result<Client> {
+pub async fn connect_as(keyring: Keyring, retry_timeout: Duration) -> Result<Client> {
     // The events of a seed must not depend on the machine's limits.
     let builder = Client::builder()
         .memory(Default::default())
         .metadata_addrs(meta_addrs())
         .keyring(keyring)
         .encryption(Encryption::Never);
-    builder.patience(patience).owner(0, 0).report_interval(REPORT_INTERVAL).connect().await
+    builder.patience(retry_timeout).owner(0, 0).report_interval(REPORT_INTERVAL).connect().await
 }
 
 async fn build_client(meta: MetaClient, builder: ClientBuilder) -> Client {

@@ -8,7 +8,7 @@ use torchfs_protocol::meta::{IfExists, MetaOp, MetaSession, Name, NewInode, NewK
 use torchfs_tests::{Cluster, ClusterOptions, Mount, Noise, SmallDisk, exit, fuse_or_skip, wait_until, write_file};
 
 /// How long a busy machine may take to compact a small disk.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The message is the same whether a node refuses a shard or the leader finds no space for one.
 fn says_what_is_full(text: &str) {
@@ -332,7 +332,7 @@ async fn fill_with_attributes(session: &MetaSession) -> Vec<Name> {
             Ok(()) => assert!(names.len() < 4000, "240 MB do not fit"),
             Err(error) if error.kind() == ErrorKind::NoSpace && names.len() > 100 => return names,
             // The space of deleted data is freed a moment later.
-            Err(error) if error.kind() == ErrorKind::NoSpace && begin.elapsed() < PATIENCE => {
+            Err(error) if error.kind() == ErrorKind::NoSpace && begin.elapsed() < TIMEOUT => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => panic!("{error}"),

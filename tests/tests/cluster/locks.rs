@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use torchfs_tests::{Cluster, Mount, fuse_or_skip, mounted_or_skip, small_mounted_or_skip, wait_until};
 
 /// Longer than the cluster keeps the locks of a lost machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Evaluates expressions that use an open file and its lock.
 const PROGRAM: &str = "
@@ -71,7 +71,7 @@ impl Program {
 
     #[track_caller]
     fn answer(&self) -> String {
-        self.answers.recv_timeout(PATIENCE).expect("it answers")
+        self.answers.recv_timeout(TIMEOUT).expect("it answers")
     }
 
     #[track_caller]

@@ -14,7 +14,7 @@ use torchfs_protocol::meta::{MetaOp, RepairStatus, StripeCondition};
 use torchfs_tests::wait_until_ok;
 
 /// Generous, because a busy machine is slow.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Shards of a silent node are restored after this time.
 const REPAIR_AFTER: Duration = Duration::from_secs(2);
@@ -222,7 +222,7 @@ async fn a_refused_removal_of_a_node_deletes_no_earlier_version() {
     }
     client.unlink("/deleted").await.expect("deletes");
     (1..=2).for_each(|number| cluster.stop_store(number).expect("stops"));
-    cluster.wait_for_stores(0, PATIENCE).await.expect("both are down");
+    cluster.wait_for_stores(0, TIMEOUT).await.expect("both are down");
     client.meta().apply_for_done(MetaOp::RemoveNode(NodeId(1))).await.expect("the other node has everything");
     let refused = client.meta().apply_for_done(MetaOp::RemoveNode(NodeId(2))).await.expect_err("a file needs it");
     assert_eq!(refused.kind(), ErrorKind::Conflict, "{refused}");

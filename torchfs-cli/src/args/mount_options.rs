@@ -12,7 +12,7 @@ use torchfs_core::Error;
 use torchfs_core::config::mount_table::is_bucket_source;
 use torchfs_core::policy::eviction::EvictionKind;
 use torchfs_core::policy::prefetch::Prefetch;
-use torchfs_fuse::UNMOUNT_PATIENCE;
+use torchfs_fuse::UNMOUNT_TIMEOUT;
 use torchfs_objects::Access;
 
 /// The default of `timeo`.
@@ -158,7 +158,7 @@ impl FromStr for MountOption {
             ("soft", None) => Ok(MountOption::Soft(true)),
             ("timeo", Some(seconds)) => seconds_in(seconds, 1..=86_400).map(MountOption::Timeout),
             ("umount_timeo", Some(seconds)) => {
-                seconds_in(seconds, 0..=UNMOUNT_PATIENCE.as_secs()).map(MountOption::UnmountTimeout)
+                seconds_in(seconds, 0..=UNMOUNT_TIMEOUT.as_secs()).map(MountOption::UnmountTimeout)
             }
             ("restarts", Some(count)) => {
                 count.parse().map(MountOption::Restarts).map_err(|_| format!("'{count}' is not a number like 5"))
@@ -328,15 +328,15 @@ impl MountArgs {
     }
 
     /// How long operations wait while the cluster does not respond.
-    pub fn patience(&self) -> Duration {
+    pub fn retry_timeout(&self) -> Duration {
         let is_soft = last!(self, Soft).copied();
         let limit = last!(self, Timeout).copied();
         if is_soft == Some(true) { limit.unwrap_or(SOFT_TIMEOUT) } else { Duration::MAX }
     }
 
     /// How long an unmount waits for the cluster.
-    pub fn unmount_patience(&self) -> Duration {
-        last!(self, UnmountTimeout).copied().unwrap_or(UNMOUNT_PATIENCE)
+    pub fn unmount_timeout(&self) -> Duration {
+        last!(self, UnmountTimeout).copied().unwrap_or(UNMOUNT_TIMEOUT)
     }
 
     /// How many servers in a row may end at once. With 0, the mount has no keeper.
@@ -430,10 +430,10 @@ mod tests {
         assert_eq!((given.read_only(), given.allow_other()), (Some(false), Some(true)));
         assert_eq!((given.cache_dir(), given.cache_size()), (Some(Path::new("/c")), CacheSize::Bytes(1 << 30)));
         assert!(!plain.has_local_locks() && given.no_exec() == Some(true));
-        let patience = |words| mount(&["torchfs", "mount", "-o", words, "/m"]).expect("parses").1.patience();
-        assert_eq!((plain.patience(), patience("timeo=5")), (Duration::MAX, Duration::MAX));
-        assert_eq!((patience("soft"), patience("soft,timeo=5")), (SOFT_TIMEOUT, Duration::from_secs(5)));
-        assert_eq!((patience("soft,hard"), plain.unmount_patience()), (Duration::MAX, UNMOUNT_PATIENCE));
+        let retry_timeout = |words| mount(&["torchfs", "mount", "-o", words, "/m"]).expect("parses").1.retry_timeout();
+        assert_eq!((plain.retry_timeout(), retry_timeout("timeo=5")), (Duration::MAX, Duration::MAX));
+        assert_eq!((retry_timeout("soft"), retry_timeout("soft,timeo=5")), (SOFT_TIMEOUT, Duration::from_secs(5)));
+        assert_eq!((retry_timeout("soft,hard"), plain.unmount_timeout()), (Duration::MAX, UNMOUNT_TIMEOUT));
         let words = "cache_size=25%,read_buffers=64M,eviction=lfu,prefetch=history,local_lock=all,commit=30";
         let (_, given) = mount(&["torchfs", "mount", "--eviction", "fifo", "-o", words, "/m"]).expect("parses");
         assert!(given.has_local_locks());

@@ -79,17 +79,17 @@ pub async fn run(global: &GlobalArgs, args: AgentArgs, stop: &mut StopSignals) -
     }
 }
 
-/// Asks the cluster for its id, which names the agent however the addresses were written. Waits `patience` for slow
+/// Asks the cluster for its id, which names the agent however the addresses were written. Waits `retry_timeout` for slow
 /// nodes.
 async fn locate(
     global: &GlobalArgs,
     group: Option<&str>,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> CommandResult<(ClusterId, AgentFiles)> {
     let metas = metas(global)?;
     let credentials = ClientCredentials::new(metas.clone(), Keyring::of_user()?, global.encryption);
     let connected =
-        credentials.connect_within(patience, None).await.context(|| format!("connect to {}", metas.join(", ")));
+        credentials.connect_within(retry_timeout, None).await.context(|| format!("connect to {}", metas.join(", ")));
     let meta = connected.map_err(|error| cannot_connect(global, error))?;
     Ok((meta.cluster(), files_of(global, meta.cluster(), meta.endpoint().role(), group)?))
 }
@@ -196,8 +196,8 @@ impl RunningAgent {
         if let Some(agent) = RunningAgent::by_keyring(global, group).await? {
             return Ok(agent);
         }
-        let patience = options.unwrap_or(&AgentOptions::default()).timeout.0;
-        launch::ensure_running(global, &locate(global, group, patience).await?.1, options, patience).await
+        let retry_timeout = options.unwrap_or(&AgentOptions::default()).timeout.0;
+        launch::ensure_running(global, &locate(global, group, retry_timeout).await?.1, options, retry_timeout).await
     }
 
     /// Finds the job's agent without a connection to the cluster: the credentials name it. A cluster without TLS must be

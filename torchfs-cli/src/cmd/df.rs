@@ -14,7 +14,7 @@ use torchfs_core::{Client, InodeId, admin};
 use torchfs_protocol::meta::{FileKind, FsStat, QuotaRoom, QuotaUsage, SnapshotUsage};
 
 /// How long the size of deleted data is awaited.
-const DELETED_PATIENCE: Duration = Duration::from_secs(3);
+const DELETED_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
     let (client, directory) = match &args.path {
@@ -29,7 +29,7 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
     let (profile, _) = client.namespace().profile(directory).await?;
     let mut space = json::SpaceJson::from(FsStat { profile: Some(profile), ..client.fs_stat().await? });
     let writable = client.writable_bytes(profile).await?;
-    let overview = timeout(DELETED_PATIENCE, client.meta().overview()).await.ok().and_then(Result::ok);
+    let overview = timeout(DELETED_TIMEOUT, client.meta().overview()).await.ok().and_then(Result::ok);
     space.content_bytes = writable.unwrap_or(space.content_bytes);
     space.compactable_bytes = overview.as_ref().filter(|found| !found.is_counting).map(|found| found.compactable_bytes);
     let snapshots = client.snapshot_totals().await?;
@@ -51,7 +51,7 @@ pub async fn run(global: &GlobalArgs, args: DfArgs) -> CommandResult {
         }
         write_snapshots(&mut out, &quotas)?;
         let (status, retained) =
-            tokio::join!(timeout(DELETED_PATIENCE, client.status()), admin::retained_totals(&client));
+            tokio::join!(timeout(DELETED_TIMEOUT, client.status()), admin::retained_totals(&client));
         if let Ok(Ok(status)) = status {
             let users = if snapshots.snapshots > 0 { "files and snapshots" } else { "files" };
             writeln!(out, "{users} use {}, with parity", size_text(status.stored_bytes))?;

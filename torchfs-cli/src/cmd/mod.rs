@@ -327,7 +327,7 @@ fn load_secret(flag: &str, file: &Path) -> CommandResult<JoinSecret> {
     })
 }
 
-/// Passes over the error of a cache directory on a full or failed disk. The client finds it too, and sets the disk aside.
+/// Passes over the error of a cache directory on a full or failed disk. The client finds it too, and disables the disk.
 fn unless_disk_fails<T>(cache_dir: &Path, result: torchfs_core::Result<T>) -> torchfs_core::Result<Option<T>> {
     match result {
         Err(error) if torchfs_core::cache::is_full_or_failed(cache_dir, &error) => Ok(None),

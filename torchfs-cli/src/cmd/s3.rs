@@ -21,7 +21,7 @@ use torchfs_protocol::rpc::{PeerInfo, PeerKind};
 use torchfs_s3::{AccessKeys, GatewaySettings};
 
 /// How long a request waits for a cluster that does not answer. SDKs wait a minute, and repeat it after 503.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Deadline for the question behind `/ready`.
 const READY_DEADLINE: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ async fn connect(global: &GlobalArgs, args: &S3Args) -> CommandResult<Client> {
     }
     let builder =
         builder.directory(path.bytes()).memory(args.memory_budget()).origin_access(global.origin_access.clone());
-    let builder = builder.patience(PATIENCE).listed_as(peer_kind());
+    let builder = builder.patience(RETRY_TIMEOUT).listed_as(peer_kind());
     builder.connect().await.map_err(|error| cannot_connect(&global, error))
 }
 

@@ -15,10 +15,10 @@ use torchfs_protocol::text::printable;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long shards without a place may prevent progress. A storage node that has just been started gets them by then.
-const BLOCKED_PATIENCE: Duration = Duration::from_secs(15);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long a repair may make no progress for another reason.
-const IDLE_PATIENCE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The leader does not report why a shard has no place, so this cause is named for each drain that waits.
 const DRAIN_LIMIT_TEXT: &str = "; while there are earlier versions, a drain also fills no node beyond 90 % (`torchfs \
@@ -89,7 +89,7 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
         ));
     }
     if repair.homeless_shards > 0 {
-        lines.push(homeless_text(repair));
+        lines.push(unplaceable_text(repair));
     }
     if repair.unreadable_stripes > 0 {
         let stripes = counted(repair.unreadable_stripes, "stripe", "stripes");
@@ -99,7 +99,7 @@ pub(super) fn lines(repair: &RepairStatus, stores: &[StoreStatus]) -> Vec<String
     lines
 }
 
-fn homeless_text(repair: &RepairStatus) -> String {
+fn unplaceable_text(repair: &RepairStatus) -> String {
     let shards = counted(repair.homeless_shards, "shard has", "shards have");
     let otherwise = if repair.silent_nodes.is_empty() { "" } else { ", unless those that are down will return" };
     let is_drained = |(node, left): &(NodeId, u64)| *left > 0 && of_node(&repair.silent_nodes, *node).is_none();
@@ -149,11 +149,11 @@ impl RepairDeadline {
         if left < self.left {
             *self = RepairDeadline { left, since: Instant::now() };
         }
-        let (idle, homeless) = (self.since.elapsed(), repair.homeless_shards);
-        if idle > BLOCKED_PATIENCE && homeless > 0 && homeless >= repair.waiting_shards {
-            return Err(Error::new(ErrorKind::Unavailable, homeless_text(repair)));
+        let (idle, unplaceable) = (self.since.elapsed(), repair.homeless_shards);
+        if idle > BLOCKED_TIMEOUT && unplaceable > 0 && unplaceable >= repair.waiting_shards {
+            return Err(Error::new(ErrorKind::Unavailable, unplaceable_text(repair)));
         }
-        if idle > IDLE_PATIENCE {
+        if idle > IDLE_TIMEOUT {
             let message = format!("no progress for {}: `torchfs status` shows the reason", duration_text(idle));
             return Err(Error::new(ErrorKind::Unavailable, message));
         }

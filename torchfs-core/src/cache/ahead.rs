@@ -476,7 +476,7 @@ impl PendingFetch {
         let hold = EntryHold::new(shared.clone(), entry.clone());
         // Warmed files count when they are on the disk. Other processes copy files from there, too.
         entry.state().is_written_later |=
-            cause == FetchCause::Order && (!shared.peers.are_present() || shared.disk.health.is_set_aside());
+            cause == FetchCause::Order && (!shared.peers.are_present() || shared.disk.health.is_disabled());
         let mut parts = VecDeque::new();
         for (hold, part) in std::iter::repeat_n(hold, expected.len()).zip(expected) {
             let (sender, receiver) = oneshot::channel();

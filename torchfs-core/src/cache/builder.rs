@@ -141,11 +141,11 @@ impl CacheBuilder {
     /// `Conflict` if 1,024 processes use the directory, `InvalidInput` if it contains other data, or what the
     /// operating system reports.
     pub fn open(self) -> Result<Cache> {
-        self.open_or_set_aside(|_, _| false)
+        self.open_or_disable(|_, _| false)
     }
 
     /// After an error of its directory that `is_tolerated`, the cache works without a disk.
-    pub(crate) fn open_or_set_aside(mut self, is_tolerated: impl Fn(&Path, &Error) -> bool) -> Result<Cache> {
+    pub(crate) fn open_or_disable(mut self, is_tolerated: impl Fn(&Path, &Error) -> bool) -> Result<Cache> {
         let dir = self.lock.as_ref().map_or(&self.dir, |lock| &lock.dir).clone();
         let (disk, records, marks, machine) = match self.open_disk() {
             // A stopped process may hold the lock of a machine cache.

@@ -169,10 +169,10 @@ impl Shared {
     fn start_writes(self: &Arc<Self>, queue: &mut PendingWrites) {
         let writes = &self.delayed_writes;
         let now = Instant::now();
-        // A disk that is set aside would only lose the content, and so might a machine cache.
+        // A disk that is disabled would only lose the content, and so might a machine cache.
         let is_old = |delayed: &DelayedWrite| match self.store.has_other_writers() {
             true => delayed.write.is_read(),
-            false => delayed.due <= now && !self.disk.health.is_set_aside(),
+            false => delayed.due <= now && !self.disk.health.is_disabled(),
         };
         queue.is_disk_behind = false;
 

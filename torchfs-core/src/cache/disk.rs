@@ -252,7 +252,7 @@ impl Disk {
 
     /// How many bytes can be written while [`reserve_bytes`] stay free.
     pub fn free_bytes(&self) -> u64 {
-        if self.health.is_set_aside() {
+        if self.health.is_disabled() {
             return 0;
         }
         // If the file system does not report its free space, writes fail when it is full.
@@ -287,7 +287,7 @@ impl Disk {
         if self.is_open()
             && let Err(error) = std::fs::remove_file(&path)
             && error.kind() != std::io::ErrorKind::NotFound
-            && !self.health.is_set_aside()
+            && !self.health.is_disabled()
         {
             tracing::warn!(path = %path.display(), %error, "cannot delete an evicted file from the cache");
         }

@@ -1,7 +1,7 @@
 //! [`DiskHealth`]: counts the failures of the disk that a client's cache, staged writes and cache group share.
 //!
-//! A disk that keeps failing is *set aside*: it gets no new content until it has passed a probe. What it has is still read,
-//! because each read is verified. A disk that hangs is set aside too, and is not read until it responds.
+//! A disk that keeps failing is *disabled*: it gets no new content until it has passed a probe. What it has is still read,
+//! because each read is verified. A disk that hangs is disabled too, and is not read until it responds.
 
 mod watchdog;
 
@@ -18,14 +18,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use torchfs_protocol::metrics::{CACHE_DISK_FAILURES, CACHE_DISK_SET_ASIDE, InstanceCounter};
+use torchfs_protocol::metrics::{CACHE_DISK_DISABLED, CACHE_DISK_FAILURES, InstanceCounter};
 use watchdog::RunningCalls;
 
-/// So many failures within this time set a disk aside.
+/// So many failures within this time disable a disk.
 const FAILURES_MAX: usize = 16;
 const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 
-/// The time until a probe. It doubles whenever the disk is set aside again, because a bad disk may pass probes.
+/// The time until a probe. It doubles whenever the disk is disabled again, because a bad disk may pass probes.
 const PAUSE_MIN: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -56,7 +56,7 @@ pub(crate) struct DiskHealth {
 struct DiskVerdict {
     /// The times of the latest failures.
     recent: VecDeque<Instant>,
-    /// Why it is set aside.
+    /// Why it is disabled.
     cause: Option<String>,
     probe_at: Option<Instant>,
     pause: Duration,
@@ -86,7 +86,7 @@ pub fn is_full_or_failed(dir: &Path, error: &Error) -> bool {
 impl DiskHealth {
     pub fn new(dir: PathBuf) -> Arc<Self> {
         // The series exists before the first failure.
-        CACHE_DISK_SET_ASIDE.increment(0);
+        CACHE_DISK_DISABLED.increment(0);
         Arc::new(DiskHealth {
             dir,
             failures: InstanceCounter::new(&CACHE_DISK_FAILURES),
@@ -102,7 +102,7 @@ impl DiskHealth {
         let health = DiskHealth::new(dir);
         health.failures.add(1);
         health.state.lock().cause = Some(error.to_string());
-        CACHE_DISK_SET_ASIDE.increment(1);
+        CACHE_DISK_DISABLED.increment(1);
         health
     }
 
@@ -120,7 +120,7 @@ impl DiskHealth {
         self.note_up_to(FAILURES_MAX, error)
     }
 
-    /// As [`DiskHealth::note`], for bytes that exist nowhere else. One failure sets the disk aside.
+    /// As [`DiskHealth::note`], for bytes that exist nowhere else. One failure disables the disk.
     pub fn note_severe(&self, error: &Error) -> bool {
         self.note_up_to(1, error)
     }
@@ -141,18 +141,18 @@ impl DiskHealth {
             let (cause, probe_at) = (Some(error.to_string()), Some(Instant::now() + pause));
             *state = DiskVerdict { recent: VecDeque::new(), cause, probe_at, pause };
             drop(state);
-            CACHE_DISK_SET_ASIDE.increment(1);
+            CACHE_DISK_DISABLED.increment(1);
             let (dir, seconds) = (self.dir.display(), pause.as_secs());
             tracing::error!("the disk of {dir} is disabled, and is probed every {seconds} s: {error}");
         }
         true
     }
 
-    pub fn is_set_aside(&self) -> bool {
+    pub fn is_disabled(&self) -> bool {
         self.hangs() || self.state.lock().cause.is_some()
     }
 
-    /// Fails with `Io` while the disk is set aside.
+    /// Fails with `Io` while the disk is disabled.
     pub fn require_in_use(&self) -> Result<()> {
         if self.hangs() {
             return Err(self.hang_error());
@@ -168,7 +168,7 @@ impl DiskHealth {
         }
         if self.probe().is_ok_and(|has_passed| has_passed) {
             self.state.lock().cause = None;
-            CACHE_DISK_SET_ASIDE.decrement(1);
+            CACHE_DISK_DISABLED.decrement(1);
             tracing::warn!("the disk of {} has passed a probe, and is in use again", self.dir.display());
         } else {
             let mut state = self.state.lock();
@@ -192,7 +192,7 @@ impl DiskHealth {
 
 impl Drop for DiskHealth {
     fn drop(&mut self) {
-        CACHE_DISK_SET_ASIDE.decrement(u8::from(self.is_set_aside()));
+        CACHE_DISK_DISABLED.decrement(u8::from(self.is_disabled()));
     }
 }
 
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_keeps_failing_is_set_aside_until_it_passes_a_probe() {
+    fn a_disk_that_keeps_failing_is_disabled_until_it_passes_a_probe() {
         let root = tempfile::tempdir().expect("directory");
         let health = DiskHealth::new(root.path().join("cache"));
         let error = |errno: Errno| Error::io("write", errno.into());
@@ -230,16 +230,16 @@ mod tests {
         };
         assert!([Errno::NOSPC, Errno::MFILE, Errno::NOENT, Errno::FBIG].iter().all(|&it| !health.note(&error(it))));
         for _ in 0..FAILURES_MAX {
-            assert!(!health.is_set_aside() && health.note(&error(Errno::IO)));
+            assert!(!health.is_disabled() && health.note(&error(Errno::IO)));
         }
         probe();
         assert!(health.require_in_use().expect_err("has failed its probe").to_string().contains("Input/output"));
         std::fs::create_dir(root.path().join("cache")).expect("made");
         health.probe_when_due();
-        assert!(health.is_set_aside(), "no probe is due");
+        assert!(health.is_disabled(), "no probe is due");
         probe();
         assert_eq!(health.stats(), CacheDiskStats { failures: FAILURES_MAX as u64, set_aside: None });
-        assert!(health.note_severe(&error(Errno::ROFS)) && health.is_set_aside());
+        assert!(health.note_severe(&error(Errno::ROFS)) && health.is_disabled());
         assert_eq!(health.state.lock().pause, 2 * PAUSE_MIN);
     }
 }

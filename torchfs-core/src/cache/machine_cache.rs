@@ -229,7 +229,7 @@ impl MachineCache {
     /// Locks the space for a reader that has missed so many bytes. `None` if the disk is disabled or the lock is held.
     pub fn begin_claims(&self, missed_bytes: u64, disk: &Disk) -> Option<PageTransaction<'_>> {
         self.health.probe_when_due();
-        if self.health.is_set_aside() {
+        if self.health.is_disabled() {
             return None;
         }
         let free_bytes = disk.free_bytes();

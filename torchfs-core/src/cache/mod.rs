@@ -592,7 +592,7 @@ impl Shared {
 
     /// Whether prefetched files must stay in memory until they are read, because the disk may refuse them.
     fn prefetches_into_memory(&self) -> bool {
-        self.store.has_other_writers() || self.disk.health.is_set_aside()
+        self.store.has_other_writers() || self.disk.health.is_disabled()
     }
 
     /// The store that gets new content of a file.

@@ -69,7 +69,7 @@ impl Cache {
 
     /// The space that it has for files that are not pinned.
     pub(crate) fn unpinned_bytes(&self) -> u64 {
-        let limit = if self.disk_health().is_set_aside() { 0 } else { self.shared.limit_bytes };
+        let limit = if self.disk_health().is_disabled() { 0 } else { self.shared.limit_bytes };
         limit.saturating_sub(self.shared.index().residency.pins_bytes())
     }
 

@@ -68,7 +68,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if !self.disk.health.is_set_aside() {
+        if !self.disk.health.is_disabled() {
             self.record_parts();
         }
     }

@@ -179,7 +179,7 @@ impl Shared {
     }
 
     /// Reserves disk space for a write, and evicts content if necessary. Fails if the write would fill up the disk,
-    /// or if that is set aside. Blocks on the disk.
+    /// or if that is disabled. Blocks on the disk.
     pub(super) fn reserve_disk(self: &Arc<Self>, bytes: u64, purpose: RoomFor) -> Result<DiskReservation<'_>> {
         self.disk.health.probe_when_due();
         self.disk.health.require_in_use()?;

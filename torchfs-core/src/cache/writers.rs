@@ -116,7 +116,7 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[tokio::test]
     async fn all_jobs_run_although_one_panics() {
@@ -132,7 +132,7 @@ mod tests {
                 });
             }
             drop(said);
-            assert_eq!(heard.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected), "round {round}");
+            assert_eq!(heard.recv_timeout(TIMEOUT), Err(mpsc::RecvTimeoutError::Disconnected), "round {round}");
         }
         assert_eq!(done.load(Ordering::Relaxed), 200 * 20 - 1);
     }
@@ -151,7 +151,7 @@ mod tests {
                     let _ = ended.lock().recv();
                 });
             }
-            (0..threads).for_each(|_| begins.recv_timeout(PATIENCE).expect("begins"));
+            (0..threads).for_each(|_| begins.recv_timeout(TIMEOUT).expect("begins"));
             assert!(begins.recv_timeout(Duration::from_millis(100)).is_err(), "no more than {threads} threads");
             drop(end);
         }
@@ -171,11 +171,11 @@ mod tests {
         drop(end);
         let start = std::time::Instant::now();
         while Arc::strong_count(&held) > 1 {
-            assert!(start.elapsed() < PATIENCE, "its job is still there");
+            assert!(start.elapsed() < TIMEOUT, "its job is still there");
             std::thread::yield_now();
         }
         let (said, heard) = mpsc::channel();
         runtime().block_on(async { writers.run(1, move || said.send(()).expect("heard")) });
-        heard.recv_timeout(PATIENCE).expect("the next runtime does what is new");
+        heard.recv_timeout(TIMEOUT).expect("the next runtime does what is new");
     }
 }

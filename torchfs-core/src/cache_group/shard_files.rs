@@ -96,7 +96,7 @@ impl ShardFiles {
         self.cache.disk_health()
     }
 
-    /// Fails with `NoSpace` if a shard would take space that the cache leaves free, and `Io` if the disk is set aside.
+    /// Fails with `NoSpace` if a shard would take space that the cache leaves free, and `Io` if the disk is disabled.
     pub fn check_space(&self, key: ShardKey) -> Result<()> {
         self.cache.disk_health().require_in_use()?;
         if self.cache.disk_free_bytes() < key.disk_bytes() {

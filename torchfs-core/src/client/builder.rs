@@ -36,8 +36,8 @@ use torchfs_protocol::blocking::blocking;
 use torchfs_protocol::group::GroupLink;
 use torchfs_protocol::meta::{ClientIdentity, MetaStore, Subdirectory};
 use torchfs_protocol::observe::{Observed, RequestCounters};
-use torchfs_protocol::patience::Patience;
 use torchfs_protocol::private_dir::make_private;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::rpc::{ClientCredentials, PeerKind, StorePool, connect_group, limit_receive_buffers};
 use torchfs_protocol::security::{Encryption, Keyring};
 use torchfs_protocol::serial::SerialMutex;
@@ -48,7 +48,7 @@ use torchfs_protocol::waits::WaitCause;
 /// Default umask: only the owner may write.
 const UMASK_DEFAULT: u32 = 0o022;
 
-/// Time between two looks whether a disk that is set aside is due for a probe, or a failed save lacks its mark.
+/// Time between two looks whether a disk that is disabled is due for a probe, or a failed save lacks its mark.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Settings of a connection. Each has a default.
@@ -69,7 +69,7 @@ pub struct ClientBuilder {
     owner: Option<(u32, u32)>,
     report_interval: Option<Duration>,
     umask: Option<u32>,
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     takeover: Option<Takeover>,
     mark_mirror: Option<&'static dyn MarkMirror>,
     keyring: Option<Keyring>,
@@ -214,7 +214,7 @@ impl ClientBuilder {
     /// fails at its own deadline, the longest of which is 30 seconds.
     #[must_use]
     pub fn patience(mut self, limit: Duration) -> Self {
-        self.patience = Patience::new(limit);
+        self.retry_timeout = RetryTimeout::new(limit);
         self
     }
 
@@ -304,18 +304,18 @@ impl ClientBuilder {
             let logged = Once::new();
             let keyring = self.keyring.clone().map_or_else(Keyring::of_user, Ok)?;
             let credentials = ClientCredentials::new(metas.clone(), keyring, self.encryption);
-            let patience = &self.patience;
+            let retry_timeout = &self.retry_timeout;
             let connect = || async {
                 let connected = credentials.connect_within(slow_limit, introduction.clone()).await;
                 connected.inspect_err(|error| {
-                    if patience.repeats_after(error) {
+                    if retry_timeout.repeats_after(error) {
                         logged.call_once(|| tracing::warn!("waiting for the cluster: {error}"));
                     }
                 })
             };
             let meta = match &self.takeover {
                 Some(takeover) => Ok(takeover.connect(&credentials, introduction.clone()).await),
-                None => patience.repeat(WaitCause::Metadata, connect).await,
+                None => retry_timeout.repeat(WaitCause::Metadata, connect).await,
             };
             let meta = meta.context(|| format!("connect to {}", metas.join(", ")))?;
             if logged.is_completed() {
@@ -325,7 +325,7 @@ impl ClientBuilder {
                 self = self.for_job_of(job, meta.cluster()).await?;
             }
             self.memory.get_or_insert_with(MemoryBudget::of_cgroup);
-            let meta = Arc::new(meta.with_patience(self.patience.clone()));
+            let meta = Arc::new(meta.with_retry_timeout(self.retry_timeout.clone()));
             let connection = ClusterConnection::start(meta.clone(), credentials).await;
             let stores = Arc::new(StorePool::new(meta.clone(), meta.endpoint()));
             if let Some(group) = self.group.as_ref().filter(|_| self.group_link.is_none()) {
@@ -372,7 +372,7 @@ impl ClientBuilder {
             };
             let meta = Arc::new(Observed { requests: requests.clone(), inner: meta });
             let identity = self.identity.unwrap_or_else(ClientIdentity::random);
-            let namespace = Namespace::new(meta, self.patience.clone(), identity);
+            let namespace = Namespace::new(meta, self.retry_timeout.clone(), identity);
             if self.origins.is_bucket_listing {
                 namespace.set_unchanging();
             }
@@ -438,7 +438,7 @@ impl ClientBuilder {
                         catalogs,
                         records: Arc::new(records),
                         pieces: SharedPieces::new(read_buffers.clone()),
-                        patience: self.patience.clone(),
+                        retry_timeout: self.retry_timeout.clone(),
                         caches_metadata: !self.is_without_metadata_cache,
                         client: client.clone(),
                     }),
@@ -460,7 +460,7 @@ impl ClientBuilder {
                 group,
                 recovery,
                 requests,
-                patience: self.patience,
+                retry_timeout: self.retry_timeout,
                 queue: OnceLock::new(),
                 witness: OnceLock::new(),
                 reporter: OpenFileReporter::start(client.clone(), interval),
@@ -493,7 +493,7 @@ impl ClientBuilder {
     /// Takes the settings that it lacks from a job. With a directory, that includes a cache there, and its group.
     /// Fails if the size of the directory's disk cannot be read.
     pub fn for_job(mut self, job: &JobSettings, cache_dir: Option<PathBuf>) -> Result<Self> {
-        self.patience.default_to(job.retry_timeout);
+        self.retry_timeout.default_to(job.retry_timeout);
         if job.memory.is_some() {
             self.memory.get_or_insert(MemorySize::budget(job.memory));
         }
@@ -508,7 +508,7 @@ impl ClientBuilder {
         Ok(self)
     }
 
-    /// Continues a mount. The [patience](ClientBuilder::patience) applies only after the first connection.
+    /// Continues a mount. The [retry timeout](ClientBuilder::patience) applies only after the first connection.
     #[must_use]
     pub fn taking_over(mut self, takeover: Takeover) -> Self {
         self.takeover = Some(takeover);
@@ -533,8 +533,8 @@ impl ClientBuilder {
 impl Client {
     /// Gives a connected client the retry timeout of its job, unless it has one.
     pub(crate) fn wait_as_job(&self) -> Result<()> {
-        if self.inner.connection.is_some() && self.inner.patience.limit().is_none() {
-            self.inner.patience.default_to(JobSettings::timeout_from_env()?);
+        if self.inner.connection.is_some() && self.inner.retry_timeout.limit().is_none() {
+            self.inner.retry_timeout.default_to(JobSettings::timeout_from_env()?);
         }
         Ok(())
     }
@@ -558,7 +558,7 @@ fn open_cache(
     let shared_root = cache.is_shared.then(|| cache.dir.clone());
     let limit_bytes = cache.max_bytes;
     cache.max_bytes -= owner_bytes;
-    let cache = cache.source_id(cluster.0).open_or_set_aside(is_tolerated)?;
+    let cache = cache.source_id(cluster.0).open_or_disable(is_tolerated)?;
     let recovery = RecoveryStore::open(&cache, limit_bytes, cluster, mirror);
     // Of the processes that share a limit, only the first serves the group.
     let served_bytes = if shared_root.is_none_or(|root| root == cache.dir()) { owner_bytes } else { 0 };
@@ -578,13 +578,13 @@ async fn retry(client: Arc<Inner>) {
     client.content.origins().damaged().follow_marks().await;
     Client::of(client.clone()).mark_discarded().await;
     Client::of(client).vfs().send_marks().await;
-    if health.is_set_aside() {
+    if health.is_disabled() {
         let probed = health.clone();
         let probe = move || {
             probed.probe_when_due();
             Ok(())
         };
-        // A disk that hangs stays set aside.
+        // A disk that hangs stays disabled.
         health.run(probe).await.ok();
     }
 }

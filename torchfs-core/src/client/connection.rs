@@ -171,7 +171,7 @@ impl Client {
 
     /// The name of the client whose write-back queue operations wait for, and for how long they have.
     pub(crate) fn awaited_holder(&self) -> Option<(String, Duration)> {
-        self.inner.patience.awaited_holder()
+        self.inner.retry_timeout.awaited_holder()
     }
 }
 

@@ -141,7 +141,7 @@ use tokio_util::sync::DropGuard;
 use torchfs_protocol::home_runtime::HomeRuntime;
 use torchfs_protocol::meta::MetaSession;
 use torchfs_protocol::observe::RequestCounters;
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::serial::SerialMutex;
 use write_back::ChangeQueue;
 use writing::Writing;
@@ -229,9 +229,9 @@ struct Inner {
     /// Stores writes that could not be committed. It lies in the cache directory.
     recovery: Option<Arc<RecoveryStore>>,
     requests: Arc<RequestCounters>,
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     reporter: OpenFileReporter,
-    /// Probes the local disk while it is set aside. Before the client, it ends only with its runtime.
+    /// Probes the local disk while it is disabled. Before the client, it ends only with its runtime.
     retries: tokio_util::task::AbortOnDropHandle<()>,
     witness: OnceLock<&'static dyn CommitWitness>,
     /// The write-back queue, once it is allowed. Dropping the guard commits it.
@@ -342,14 +342,14 @@ impl Client {
     /// The outage that operations of this client wait for, if they have a [retry timeout](ClientBuilder::patience). Writes
     /// need metadata, so an outage of metadata hides one of storage nodes.
     pub fn outage(&self) -> Option<Outage> {
-        let storage = || self.inner.patience.storage_outage().map(Outage::StorageNodes);
+        let storage = || self.inner.retry_timeout.storage_outage().map(Outage::StorageNodes);
         self.meta().outage().map(Outage::Metadata).or_else(storage)
     }
 
     /// Ends the [retry timeout](ClientBuilder::patience) of this client: waiting operations fail now, later ones at once.
     /// Writes that they could not commit are [saved for recovery](unsaved_writes).
     pub fn stop_waiting(&self) {
-        self.inner.patience.end();
+        self.inner.retry_timeout.end();
     }
 
     /// A public call that needs more than the namespace runs within it.

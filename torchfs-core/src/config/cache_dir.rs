@@ -65,7 +65,7 @@ pub(super) fn job_cache_dir(
             }
         },
     };
-    // The client finds a full or failed disk too, and sets it aside.
+    // The client finds a full or failed disk too, and disables it.
     if let Err(error) = make_private(&dir)
         && !is_full_or_failed(&dir, &error)
     {

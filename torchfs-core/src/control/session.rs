@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a read waits for a new answer. After this time it returns the latest answer again.
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Time between two progress reports.
 const SAID_EVERY: Duration = Duration::from_millis(100);
@@ -179,7 +179,7 @@ impl AnswerStream {
         if self.ready.is_empty() && !self.is_over {
             // After a new answer or a timeout, the read returns the current state. The wait fails when the last answer
             // is there.
-            let _ = tokio::time::timeout(PATIENCE, self.answers.changed()).await;
+            let _ = tokio::time::timeout(TIMEOUT, self.answers.changed()).await;
             let answer = self.answers.borrow_and_update().clone();
             self.is_over = answer.is_last();
             self.ready.extend_from_slice(&line(&answer));

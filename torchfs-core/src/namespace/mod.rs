@@ -50,7 +50,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio_util::sync::DropGuard;
 use torchfs_protocol::meta::{ClientIdentity, MetaSession, MetaStore};
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::settings::META_DEADLINE;
 use watch::Watcher;
 
@@ -86,11 +86,11 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// `store` repeats its requests with this `patience`.
-    pub(crate) fn new(store: Arc<dyn MetaStore>, patience: Patience, identity: ClientIdentity) -> Self {
-        let deadline = patience.limit().unwrap_or(META_DEADLINE);
+    /// `store` repeats its requests with this `retry_timeout`.
+    pub(crate) fn new(store: Arc<dyn MetaStore>, retry_timeout: RetryTimeout, identity: ClientIdentity) -> Self {
+        let deadline = retry_timeout.limit().unwrap_or(META_DEADLINE);
         let session = MetaSession::with_identity(store, deadline, identity);
-        let (watcher, task) = Watcher::start(session, deadline, patience);
+        let (watcher, task) = Watcher::start(session, deadline, retry_timeout);
         Namespace { watcher, queue: Arc::default(), indexed: Arc::default(), _task: Arc::new(task) }
     }
 

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use torchfs_protocol::backoff::Backoff;
 use torchfs_protocol::meta::{ChangedObject, LeaseRequest, MetaSession, WatchAnswer};
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::settings::{LEASE, WATCH_WAIT};
 use torchfs_protocol::waits::{WaitCause, waiting_for};
 
@@ -54,7 +54,7 @@ pub(super) struct Watcher {
     has_lease: AtomicBool,
     catch_ups: Batcher<(), bool>,
     /// A job may set its limit later, above the deadline of `catch_ups`.
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     /// When a reader last began or finished to catch up.
     caught_up: Mutex<Option<Instant>>,
 }
@@ -103,7 +103,7 @@ impl ChangeSubscription {
 
 impl Watcher {
     /// Starts the task. When the guard is dropped, the task returns its lease and ends.
-    pub fn start(session: MetaSession, deadline: Duration, patience: Patience) -> (Arc<Watcher>, DropGuard) {
+    pub fn start(session: MetaSession, deadline: Duration, retry_timeout: RetryTimeout) -> (Arc<Watcher>, DropGuard) {
         let (is_needed, is_dropped) = (Arc::<Notify>::default(), CancellationToken::new());
         let locks = LockTable::new(session.clone(), is_needed.clone());
         let shared = (session.clone(), locks.clone());
@@ -125,7 +125,7 @@ impl Watcher {
             is_answered,
             has_lease,
             catch_ups,
-            patience,
+            retry_timeout,
             caught_up,
         });
         let (task, guard) = (watcher.clone(), is_dropped.clone().drop_guard());
@@ -167,7 +167,7 @@ impl Watcher {
                 sleep(WATCH_WAIT).await;
             }
         };
-        let asked = self.patience.repeat(WaitCause::Metadata, || self.catch_ups.ask(()));
+        let asked = self.retry_timeout.repeat(WaitCause::Metadata, || self.catch_ups.ask(()));
         *self.caught_up.lock() = Some(Instant::now());
         tokio::select! {
             biased;

@@ -543,7 +543,7 @@ impl<C> ResidencyEngine<C> {
         self.pins.contains(ino)
     }
 
-    /// Bytes that are set aside for pinned files, in the cache or not.
+    /// Bytes that are reserved for pinned files, in the cache or not.
     pub fn pins_bytes(&self) -> u64 {
         match self.pins {
             PinSet::Unknown => self.usage.pinned_bytes,

@@ -3,8 +3,8 @@
 //! | decoded bytes | check |
 //! |---|---|
 //! | a whole shard, or a small file whose hash is known | its hash |
-//! | another part of a shard | one spare shard must agree with the k sources |
-//! | such a part, without a spare shard | none: the [writer and the scrub](super::parity_fit) check the parity |
+//! | another part of a shard | one extra shard must agree with the k sources |
+//! | such a part, without an extra shard | none: the [writer and the scrub](super::parity_fit) check the parity |
 //!
 //! Only a mismatch leads to an [audit](super::parity_audit), which fetches the whole stripe.
 
@@ -49,8 +49,8 @@ impl FromIterator<usize> for ShardSet {
 pub(super) struct DecodeRules {
     /// Parity from which nothing is decoded.
     pub wrong_parity: ShardSet,
-    /// Shards that are decoded without a spare one, because a hash or an audit covers them.
-    pub without_spare: ShardSet,
+    /// Shards that are decoded without an extra one, because a hash or an audit covers them.
+    pub without_extra_shard: ShardSet,
 }
 
 /// Ranges of shards, in the order of their indices.
@@ -67,15 +67,15 @@ pub(super) struct ShardPieces {
     pub pieces: Vec<Bytes>,
     /// The shards of which some bytes were decoded.
     pub decoded: ShardSet,
-    /// Whether some of those bytes needed a spare shard, and had none.
-    pub lacks_spare: bool,
+    /// Whether some of those bytes needed an extra shard, and had none.
+    pub lacks_extra_shard: bool,
 }
 
 impl ShardPieces {
     /// Notes how another part of the same read was decoded, and returns the pieces of that part.
     pub fn absorb(&mut self, part: ShardPieces) -> Vec<Bytes> {
         self.decoded = self.decoded.union(part.decoded);
-        self.lacks_spare |= part.lacks_spare;
+        self.lacks_extra_shard |= part.lacks_extra_shard;
         part.pieces
     }
 
@@ -91,13 +91,13 @@ impl WantedRanges {
         // An audit cannot judge shards without hashes.
         let is_audited =
             wrong_parity.is_some() && stripe.shape.stored_shards().all(|index| stripe.hash(index).is_some());
-        let without_spare = if is_audited || self.file_hash.is_some() {
+        let without_extra_shard = if is_audited || self.file_hash.is_some() {
             ShardSet::ALL
         } else {
             let hashed = self.ranges.iter().filter(|range| hash_of_whole(stripe, range).is_some());
             hashed.map(|range| usize::from(range.index)).collect()
         };
-        DecodeRules { wrong_parity: wrong_parity.unwrap_or_default(), without_spare }
+        DecodeRules { wrong_parity: wrong_parity.unwrap_or_default(), without_extra_shard }
     }
 
     /// Whether the decoded bytes that have a hash match it.
@@ -129,9 +129,9 @@ fn hash_of_whole(stripe: &Stripe, range: &ShardRange) -> Option<ShardHash> {
     stripe.hash(index).filter(|_| range.range.len() == stripe.shape.shard_len(index))
 }
 
-/// What a spare shard says about decoded bytes.
+/// What an extra shard says about decoded bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SpareVerdict {
+pub(super) enum ExtraShardVerdict {
     Agrees,
     Differs,
     /// Only k shards are there.
@@ -139,24 +139,24 @@ pub(super) enum SpareVerdict {
 }
 
 /// Decodes the `lost` shards from the first k present ones, and compares the next one with what those give.
-pub(super) fn decode_with_spare(
+pub(super) fn decode_with_extra_shard(
     code: &dyn ErasureCode,
     shards: &[Option<&[u8]>],
     len: usize,
     lost: &[usize],
-) -> Result<(Vec<Vec<u8>>, SpareVerdict)> {
+) -> Result<(Vec<Vec<u8>>, ExtraShardVerdict)> {
     let mut present = shards.iter().enumerate().filter_map(|(index, shard)| Some((index, (*shard)?)));
-    let Some((spare_index, spare)) = present.nth(code.profile().data.into()) else {
-        return Ok((code.reconstruct(shards, len, lost)?, SpareVerdict::Absent));
+    let Some((extra_shard_index, extra_shard)) = present.nth(code.profile().data.into()) else {
+        return Ok((code.reconstruct(shards, len, lost)?, ExtraShardVerdict::Absent));
     };
     let mut sources = shards.to_vec();
-    sources[spare_index..].fill(None);
-    let mut decoded = code.reconstruct(&sources, len, &[lost, &[spare_index]].concat())?;
+    sources[extra_shard_index..].fill(None);
+    let mut decoded = code.reconstruct(&sources, len, &[lost, &[extra_shard_index]].concat())?;
 
-    let verdict = if decoded.pop().is_none_or(|computed| buffer_pool::share(computed) != spare) {
-        SpareVerdict::Differs
+    let verdict = if decoded.pop().is_none_or(|computed| buffer_pool::share(computed) != extra_shard) {
+        ExtraShardVerdict::Differs
     } else {
-        SpareVerdict::Agrees
+        ExtraShardVerdict::Agrees
     };
     Ok((decoded, verdict))
 }

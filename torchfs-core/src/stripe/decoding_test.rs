@@ -1,5 +1,5 @@
 //! A degraded read fetches at most k+1 times the bytes of a healthy one. Parity that was wrong before it was hashed gives no
-//! wrong bytes where a hash or a spare shard can tell, and right parity beside it is still used.
+//! wrong bytes where a hash or an extra shard can tell, and right parity beside it is still used.
 
 use super::links_test::LinkedStores;
 use super::rig_test::{StripeRig, Trouble};
@@ -69,7 +69,7 @@ proptest! {
             away.iter().for_each(|&index| rig.make(trouble, &stripe, index));
             let is_restorable = matches!(trouble, Trouble::Slow) || away.union(&wrong).count() <= parity.into();
             // Parity shards that are all zeroed can agree with each other.
-            let has_spare = away.len() < parity.into() && !(is_zeroed && wrong.difference(&away).count() > 1);
+            let has_extra_shard = away.len() < parity.into() && !(is_zeroed && wrong.difference(&away).count() > 1);
 
             // Each reader is new, and has audited nothing.
             let reader = || StripeIo::new(MetaSession::new(rig.meta.clone()), rig.stores.clone());
@@ -82,11 +82,11 @@ proptest! {
                 (reader().read(&stripe, 0..len).await, content.clone()),
                 (reader().read_shard(&stripe, first as u8).await, content.slice(shard.start as usize..shard.end as usize)),
             ];
-            if has_spare || part.end <= shard.end {
+            if has_extra_shard || part.end <= shard.end {
                 let mut hashed: Vec<_> = reader().read_each_hashed(reads.clone(), hashes).collect().await;
                 results.push((hashed.remove(0).1, expected.clone()));
             }
-            if has_spare {
+            if has_extra_shard {
                 results.push((reader().read(&stripe, part).await, expected.clone()));
                 results.push((reader().read_many(reads).await.remove(0), expected));
             }
@@ -206,7 +206,7 @@ async fn a_mismatch_costs_one_audit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_spare_shard_a_slow_node_is_awaited_and_one_that_hangs_is_not() {
+async fn without_an_extra_shard_a_slow_node_is_awaited_and_one_that_hangs_is_not() {
     for is_batch in [false, true] {
         let rig = StripeRig::new(3);
         let (stripe, content) = rig.write(Profile::new(2, 1).expect("is valid"), 500_000, 1).await;

@@ -50,7 +50,7 @@ impl StripeIo {
         self.read_hashed(stripe, range, None)
     }
 
-    /// [`StripeIo::read_pieces`] of a range whose hash may be known. With it, decoding needs no spare shard.
+    /// [`StripeIo::read_pieces`] of a range whose hash may be known. With it, decoding needs no extra shard.
     pub(super) fn read_hashed<'a>(
         &'a self,
         stripe: &'a Arc<Stripe>,

@@ -97,7 +97,7 @@ async fn a_small_range_is_one_request_to_one_node() {
 #[tokio::test]
 async fn what_is_missing_costs_just_the_shards_to_restore_it() {
     // Lost shards, range, requests. Every lost shard is requested in vain, and k others must arrive. Those without
-    // bytes cost nothing. A part of a shard also needs a spare one.
+    // bytes cost nothing. A part of a shard also needs an extra one.
     let small = 100;
     let cases: [(usize, &[usize], std::ops::Range<u32>, usize); 6] = [
         (500_000, &[1], 0..500_000, 4 + 1),
@@ -283,7 +283,7 @@ async fn a_shard_that_moved_is_read_from_its_new_node() {
             assert_eq!(rig.reported().await, [], "{former:?}: the copy on the new node is good");
             rig.take_requests();
             rig.assert_reads(&stripe, 0..500_000, &content).await;
-            assert_eq!(rig.take_reads(), 4, "{former:?}: no spare shard is needed");
+            assert_eq!(rig.take_reads(), 4, "{former:?}: no extra shard is needed");
         }
     }
 }

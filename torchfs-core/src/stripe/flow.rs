@@ -288,8 +288,8 @@ impl FlowState {
         self.nodes.get_mut(&node).expect("the node of a slot is known")
     }
 
-    fn patience(&self, node: NodeId, sent: &SentShardRequest) -> Option<Duration> {
-        self.nodes[&node].latency.patience(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
+    fn hedge_delay(&self, node: NodeId, sent: &SentShardRequest) -> Option<Duration> {
+        self.nodes[&node].latency.hedge_delay(self.nodes.values().map(|flow| &flow.latency), sent.load_bytes)
     }
 
     /// Whether most other nodes in use have kept a request for at least half the time since `sent`. Then the network or
@@ -399,7 +399,7 @@ impl RequestSlot {
         let (Ok(_), Some(sent)) = (&answer, sent) else { return answer };
         let took = now - sent.at;
         if state.node(self.node).latency.was_late()
-            && (sent.is_raced || state.patience(self.node, &sent).is_none_or(|patience| took <= patience))
+            && (sent.is_raced || state.hedge_delay(self.node, &sent).is_none_or(|hedge_delay| took <= hedge_delay))
         {
             state.node(self.node).latency.note_in_time();
         }
@@ -425,16 +425,16 @@ impl RequestSlot {
             if self.flow.lateness == Lateness::Silence && now < silent_since + SILENCE_MAX {
                 return Some(silent_since + SILENCE_MAX);
             }
-            let (patience, late_at) = match state.patience(self.node, &sent) {
-                Some(patience) => (patience, (sent.at + patience).min(silent_since + SILENCE_MAX)),
+            let (hedge_delay, late_at) = match state.hedge_delay(self.node, &sent) {
+                Some(hedge_delay) => (hedge_delay, (sent.at + hedge_delay).min(silent_since + SILENCE_MAX)),
                 None => (WAIT_UNKNOWN, silent_since + WAIT_UNKNOWN),
             };
-            let again = now + ((now - sent.at) / 2).clamp(WAIT_MIN, patience);
+            let again = now + ((now - sent.at) / 2).clamp(WAIT_MIN, hedge_delay);
             if now < late_at {
                 return Some(again.min(late_at));
             }
             if !state.are_slow_together(self.node, sent.at, now) {
-                state.node(self.node).latency.note_late(patience, now);
+                state.node(self.node).latency.note_late(hedge_delay, now);
             } else if now < silent_since + SILENCE_MAX {
                 return Some(again);
             }

@@ -133,7 +133,7 @@ async fn the_read_window_covers_the_delay_beside_two_shards_for_each_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_that_slow_each_other_down_ask_for_no_spare_shards() {
+async fn clients_that_slow_each_other_down_send_no_hedged_reads() {
     let links = LinkRig::new(12.5 * MB, Duration::ZERO).await;
     let clients: Vec<StripeIo> = (0..8).map(|_| links.client()).collect();
     // The first one has seen idle links.

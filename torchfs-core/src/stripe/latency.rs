@@ -81,7 +81,11 @@ impl NodeLatency {
     }
 
     /// How long to wait for this node among `all`. `None` if too few response times are known.
-    pub(super) fn patience<'a>(&self, all: impl Iterator<Item = &'a Self>, bytes_in_flight: u64) -> Option<Duration> {
+    pub(super) fn hedge_delay<'a>(
+        &self,
+        all: impl Iterator<Item = &'a Self>,
+        bytes_in_flight: u64,
+    ) -> Option<Duration> {
         let class = class(bytes_in_flight);
         let mut all: Vec<Duration> = all.filter_map(|node| node.p95(class)).collect();
         all.sort_unstable();
@@ -108,28 +112,32 @@ mod tests {
     }
 
     #[test]
-    fn patience_follows_the_nodes_own_answers() {
+    fn hedge_delay_follows_the_nodes_own_answers() {
         let (new, all) = (NodeLatency::default(), [node(100, 100_000), node(100, 100_000)]);
-        assert_eq!(new.patience([&new].into_iter(), 1), None);
-        assert_eq!(all[0].patience(all.iter(), 100_000), Some(MS * 200));
-        assert_eq!(new.patience(all.iter(), 100_000), Some(MS * 400), "a new node is judged by its peers");
-        assert_eq!(all[0].patience(all.iter(), 4 << 20), None, "large answers are another matter");
-        assert_eq!(all[0].patience(all.iter(), 1), Some(MS * 200), "a larger answer tells something of a smaller one");
+        assert_eq!(new.hedge_delay([&new].into_iter(), 1), None);
+        assert_eq!(all[0].hedge_delay(all.iter(), 100_000), Some(MS * 200));
+        assert_eq!(new.hedge_delay(all.iter(), 100_000), Some(MS * 400), "a new node is judged by its peers");
+        assert_eq!(all[0].hedge_delay(all.iter(), 4 << 20), None, "large answers are another matter");
+        assert_eq!(
+            all[0].hedge_delay(all.iter(), 1),
+            Some(MS * 200),
+            "a larger answer tells something of a smaller one"
+        );
         let fast = [node(1, 1000)];
-        assert_eq!(fast[0].patience(fast.iter(), 1000), Some(WAIT_MIN));
+        assert_eq!(fast[0].hedge_delay(fast.iter(), 1000), Some(WAIT_MIN));
     }
 
     #[test]
     fn one_slow_answer_in_twenty_does_not_matter() {
         let mut all = [node(50, 1000), node(50, 1000), node(50, 1000)];
         all[0].answered(1000, MS * 5000);
-        assert_eq!(all[0].patience(all.iter(), 1000), Some(MS * 100));
+        assert_eq!(all[0].hedge_delay(all.iter(), 1000), Some(MS * 100));
     }
 
     #[test]
     fn a_node_that_became_slow_is_not_waited_for_longer_than_its_peers_need() {
         let all = [node(3000, 1000), node(100, 1000), node(100, 1000)];
-        assert_eq!(all[0].patience(all.iter(), 1000), Some(MS * 400));
+        assert_eq!(all[0].hedge_delay(all.iter(), 1000), Some(MS * 400));
     }
 
     #[test]

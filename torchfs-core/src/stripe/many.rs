@@ -10,7 +10,7 @@ use super::block_read::BlockRead;
 use super::decoding::{DecodeRules, ShardSet, WantedRanges};
 use super::fetch::{check_decoded, check_range};
 use super::flow::{ReadRoute, RequestSlot};
-use super::range_read::{FailedRead, SPARE_WAIT, StripeRangeRead};
+use super::range_read::{EXTRA_SHARD_WAIT, FailedRead, StripeRangeRead};
 use super::{StripeIo, StripeRead, join, offload, run_as_task};
 use crate::error::Result;
 use crate::ids::{NodeId, ShardId};
@@ -67,7 +67,7 @@ struct NodeRequest {
 struct RestoredRun {
     /// `None` if they have failed a check.
     bytes: Option<Bytes>,
-    lacks_spare: bool,
+    lacks_extra_shard: bool,
 }
 
 /// The number of a read, an offset in its stripe, and its bytes from there. They are empty if they could not be read.
@@ -145,8 +145,8 @@ impl StripeIo {
                 slot.late(request.runs.iter().map(restoring).sum()).await;
             }
             let restored = self.restore(&request).await?;
-            if route == ReadRoute::Send && restored.iter().any(|run| run.bytes.is_none() || run.lacks_spare) {
-                tokio::time::sleep(SPARE_WAIT).await;
+            if route == ReadRoute::Send && restored.iter().any(|run| run.bytes.is_none() || run.lacks_extra_shard) {
+                tokio::time::sleep(EXTRA_SHARD_WAIT).await;
             }
             Some(restored.into_iter().map(|run| run.bytes).collect::<Vec<_>>())
         };
@@ -191,7 +191,7 @@ impl StripeIo {
     async fn restore(&self, request: &Arc<NodeRequest>) -> Option<Vec<RestoredRun>> {
         let restore = |number| async move {
             match self.restore_run(request.clone(), number).await {
-                Err(failed) if failed.is_unverified => Ok(RestoredRun { bytes: None, lacks_spare: false }),
+                Err(failed) if failed.is_unverified => Ok(RestoredRun { bytes: None, lacks_extra_shard: false }),
                 restored => restored,
             }
         };
@@ -203,9 +203,9 @@ impl StripeIo {
         let (wanted, rules) = self.ranges_and_rules(&request.runs[number]);
         let piece = wanted.ranges[0].clone();
         let read = StripeRangeRead::from_other_shards(&self.shared, &stripe, piece, rules).run().boxed().await?;
-        let lacks_spare = read.lacks_spare;
+        let lacks_extra_shard = read.lacks_extra_shard;
         let pieces = check_decoded(&stripe, &wanted, read).await?;
-        Ok(RestoredRun { bytes: join_run(request, number, pieces).await, lacks_spare })
+        Ok(RestoredRun { bytes: join_run(request, number, pieces).await, lacks_extra_shard })
     }
 
     /// Reads the failed runs again, up to the first that fails once more. Their reads, one by one, would fetch the chunks that
@@ -231,13 +231,13 @@ impl StripeIo {
         }
     }
 
-    /// How a run is decoded. A bare one needs no spare shard, because [`join_run`] verifies its files.
+    /// How a run is decoded. A bare one needs no extra shard, because [`join_run`] verifies its files.
     fn ranges_and_rules(&self, run: &PieceRun) -> (WantedRanges, DecodeRules) {
         let piece = ShardRange { index: run.block.shard.index, range: run.block.range.clone() };
         let wanted = WantedRanges { ranges: vec![piece], file_hash: None };
         let mut rules = self.decode_rules(&run.stripe, &wanted);
         if run.block.is_bare {
-            rules.without_spare = ShardSet::ALL;
+            rules.without_extra_shard = ShardSet::ALL;
         }
         (wanted, rules)
     }

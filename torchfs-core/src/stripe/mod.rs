@@ -92,7 +92,7 @@ use tokio_util::task::AbortOnDropHandle;
 use torchfs_protocol::blocking::spawn_blocking;
 use torchfs_protocol::buffer_pool;
 use torchfs_protocol::meta::MetaSession;
-use torchfs_protocol::metrics::{CLIENT_SPARE_REQUESTS, CLIENT_SPARES_WON, CLIENT_USED_BYTES, InstanceCounter};
+use torchfs_protocol::metrics::{CLIENT_HEDGED_REQUESTS, CLIENT_HEDGES_WON, CLIENT_USED_BYTES, InstanceCounter};
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::shard::ShardStores;
 use uncommitted::StripeOwner;
@@ -135,9 +135,9 @@ struct StripeIoState {
     writes: write::Writes,
     releases: Arc<ReleaseQueue>,
     /// Requests that were sent because another was late or had failed.
-    spare_requests: InstanceCounter,
+    hedged_requests: InstanceCounter,
     /// Those whose answer a read used.
-    spares_won: InstanceCounter,
+    hedges_won: InstanceCounter,
     /// Bytes of files that the readers above got.
     used_bytes: InstanceCounter,
 }
@@ -170,8 +170,8 @@ impl StripeIo {
         let reads = FlowControl::new(stores.clone(), 2 * SMALL_REQUEST_BYTES);
         let sends = FlowControl::new(stores.clone(), 2 * SHARD_BYTES_MAX as u64);
         let writes = write::Writes::default();
-        let spare_requests = InstanceCounter::new(&CLIENT_SPARE_REQUESTS);
-        let spares_won = InstanceCounter::new(&CLIENT_SPARES_WON);
+        let hedged_requests = InstanceCounter::new(&CLIENT_HEDGED_REQUESTS);
+        let hedges_won = InstanceCounter::new(&CLIENT_HEDGES_WON);
         let used_bytes = InstanceCounter::new(&CLIENT_USED_BYTES);
         let shared = StripeIoState {
             codes,
@@ -189,8 +189,8 @@ impl StripeIo {
             relocated,
             reporter,
             writes,
-            spare_requests,
-            spares_won,
+            hedged_requests,
+            hedges_won,
             used_bytes,
         };
         StripeIo { shared: Arc::new(shared), owner: None, move_marker: None }
@@ -222,8 +222,8 @@ impl StripeIo {
             reporter: None,
             writes: write::Writes::default(),
             releases: own.releases.clone(),
-            spare_requests: InstanceCounter::new(&CLIENT_SPARE_REQUESTS),
-            spares_won: InstanceCounter::new(&CLIENT_SPARES_WON),
+            hedged_requests: InstanceCounter::new(&CLIENT_HEDGED_REQUESTS),
+            hedges_won: InstanceCounter::new(&CLIENT_HEDGES_WON),
             used_bytes: InstanceCounter::new(&CLIENT_USED_BYTES),
         };
         StripeIo { shared: Arc::new(shared), owner: None, move_marker: None }
@@ -254,8 +254,8 @@ impl StripeIo {
         TrafficStats {
             received_bytes: self.shared.stores.received_bytes(),
             used_bytes: self.shared.used_bytes.get(),
-            spare_requests: self.shared.spare_requests.get(),
-            spares_won: self.shared.spares_won.get(),
+            spare_requests: self.shared.hedged_requests.get(),
+            spares_won: self.shared.hedges_won.get(),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Missing bytes are restored from the same range of other shards, and the first answers win. The other requests are
 //! cancelled. Every answer is [verified](super::block_read). A shard with a wrong one is not used at all. A part of a shard
-//! is [decoded](super::decoding) from k others, and confirmed by a spare one if there is any.
+//! is [decoded](super::decoding) from k others, and confirmed by an extra one if there is any.
 //!
 //! A read that needs all data shards can use any k. It stands in the queues of all nodes, and takes those that admit it
 //! first. Idle nodes admit it at once, and then the data shards are preferred. Parity must be decoded, so its requests are
@@ -16,7 +16,7 @@
 //! - `Unavailable`: anything else. A node that does not answer may have the missing shard.
 
 use super::block_read::BlockRead;
-use super::decoding::{DecodeRules, ShardPieces, SpareVerdict, decode_with_spare, wrong_parity_error};
+use super::decoding::{DecodeRules, ExtraShardVerdict, ShardPieces, decode_with_extra_shard, wrong_parity_error};
 use super::flow::{FlowPosition, ReadRoute, RequestSlot};
 use super::report::FailedShard;
 use super::{StripeIoState, offload};
@@ -37,8 +37,8 @@ use torchfs_protocol::meta::StripeCondition;
 /// A read chooses any k shards if that costs at most one part in this many of further bytes.
 const EXCESS_PARTS: usize = 32;
 
-/// How long a read that lacks only a spare shard waits for late nodes, unless they are always late.
-pub(super) const SPARE_WAIT: Duration = Duration::from_millis(500);
+/// How long a read that lacks only an extra shard waits for late nodes, unless they are always late.
+pub(super) const EXTRA_SHARD_WAIT: Duration = Duration::from_millis(500);
 
 /// A read for which too few shards could be used.
 #[derive(Debug)]
@@ -194,15 +194,15 @@ impl<'a> StripeRangeRead<'a> {
         read
     }
 
-    /// Returns the bytes of each wanted piece. The caller verifies those that the rules decode without a spare shard.
+    /// Returns the bytes of each wanted piece. The caller verifies those that the rules decode without an extra shard.
     pub(super) async fn run(mut self) -> Result<ShardPieces, FailedRead> {
         let may_use_any = self.position.is_some() && self.may_use_any_shards();
         for piece in self.wanted.clone() {
-            if !may_use_any || self.needs_spare(&piece) {
+            if !may_use_any || self.needs_extra_shard(&piece) {
                 self.request(piece.index.into(), &piece.range, self.position.map(|_| RequestStage::Queued));
             }
         }
-        let mut spare_deadline = None;
+        let mut extra_shard_deadline = None;
         while !self.has_sources(self.sources_needed(self.missing())) {
             self.request_further_shards();
             let can_decode = self.has_sources(self.shape.profile.data.into());
@@ -214,7 +214,7 @@ impl<'a> StripeRangeRead<'a> {
             }
             let mut check_at = self.next_check();
             if can_decode && self.pending().all(|asked| asked.stage == RequestStage::Late) {
-                check_at = Some(*spare_deadline.get_or_insert_with(|| Instant::now() + SPARE_WAIT));
+                check_at = Some(*extra_shard_deadline.get_or_insert_with(|| Instant::now() + EXTRA_SHARD_WAIT));
                 let is_always_late = |asked: &PendingRequest| self.shared.reads.is_always_late(asked.slot.node());
                 if check_at <= Some(Instant::now()) || self.pending().all(is_always_late) {
                     break;
@@ -236,13 +236,13 @@ impl<'a> StripeRangeRead<'a> {
         self.rules.wrong_parity.contains(index) && !self.is_wanted(index)
     }
 
-    fn needs_spare(&self, piece: &ShardRange) -> bool {
-        !self.rules.without_spare.contains(piece.index.into())
+    fn needs_extra_shard(&self, piece: &ShardRange) -> bool {
+        !self.rules.without_extra_shard.contains(piece.index.into())
     }
 
     /// The number of shards that restore and confirm these pieces.
     fn sources_needed<'p>(&self, mut pieces: impl Iterator<Item = &'p ShardRange>) -> usize {
-        usize::from(self.shape.profile.data) + usize::from(pieces.any(|piece| self.needs_spare(piece)))
+        usize::from(self.shape.profile.data) + usize::from(pieces.any(|piece| self.needs_extra_shard(piece)))
     }
 
     /// Bytes of k shards in the range that the wanted pieces span.
@@ -303,7 +303,7 @@ impl<'a> StripeRangeRead<'a> {
         let is_replaced = |other: usize| self.shards[other].failure.is_some() || self.has_late_request(other);
         if !self.is_wanted(index) && self.wanted.iter().any(|piece| is_replaced(piece.index.into())) {
             self.shards[index].is_hedged = true;
-            self.shared.spare_requests.add(1);
+            self.shared.hedged_requests.add(1);
         }
         let asked = &mut self.shards[index].asked[at];
         asked.stage = stage;
@@ -465,21 +465,21 @@ impl<'a> StripeRangeRead<'a> {
         self.requests.clear();
         self.shards.iter_mut().for_each(|shard| shard.asked.clear());
         let decoded = self.missing().map(|piece| usize::from(piece.index)).collect();
-        let lacks_spare = !self.has_sources(self.sources_needed(self.missing()));
+        let lacks_extra_shard = !self.has_sources(self.sources_needed(self.missing()));
         if let Some(range) = self.range_to_restore() {
             let has_won = |index: &usize| self.shards[*index].is_hedged && self.has(*index, &range);
-            self.shared.spares_won.add((0..self.shards.len()).filter(has_won).count() as u64);
+            self.shared.hedges_won.add((0..self.shards.len()).filter(has_won).count() as u64);
             self.restore(range).await?;
         }
         let pieces = self.wanted.iter().filter_map(|piece| self.good(piece.index.into(), &piece.range)).collect();
-        Ok(ShardPieces { pieces, decoded, lacks_spare })
+        Ok(ShardPieces { pieces, decoded, lacks_extra_shard })
     }
 
     /// Restores the blocks of the missing pieces from other shards.
     async fn restore(&mut self, range: Range<u32>) -> Result<(), FailedRead> {
         let lost: Vec<usize> = self.missing().map(|piece| piece.index.into()).collect();
         let shards: Vec<Option<Bytes>> = (0..self.shards.len()).map(|index| self.good(index, &range)).collect();
-        let needs_spare = self.missing().any(|piece| self.needs_spare(piece));
+        let needs_extra_shard = self.missing().any(|piece| self.needs_extra_shard(piece));
         let profile = self.shape.profile;
         let wanted = lost.clone();
         let len = range.len();
@@ -487,14 +487,14 @@ impl<'a> StripeRangeRead<'a> {
         let decoded = offload(len * (shards.len() + lost.len()), move || -> Result<_> {
             let slices: Vec<Option<&[u8]>> = shards.iter().map(|shard| shard.as_deref()).collect();
             let code = codes.get(profile)?;
-            if needs_spare {
-                decode_with_spare(&*code, &slices, len, &wanted)
+            if needs_extra_shard {
+                decode_with_extra_shard(&*code, &slices, len, &wanted)
             } else {
-                Ok((code.reconstruct(&slices, len, &wanted)?, SpareVerdict::Absent))
+                Ok((code.reconstruct(&slices, len, &wanted)?, ExtraShardVerdict::Absent))
             }
         });
         let (restored, verdict) = decoded.await??;
-        if verdict == SpareVerdict::Differs {
+        if verdict == ExtraShardVerdict::Differs {
             let unverified = FailedRead::unverified(self.stripe);
             return Err(FailedRead {
                 is_damaged: self.is_damaged(),

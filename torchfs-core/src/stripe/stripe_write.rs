@@ -25,9 +25,9 @@ use torchfs_protocol::settings::SHARD_DEADLINE;
 use torchfs_protocol::shard::{ShardStores, no_space, node_is_full};
 
 /// Minimum time before a spare node also gets a shard, however fast the others were.
-const PATIENCE_MIN: Duration = Duration::from_millis(500);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(500);
 /// This time is also at least this many times what the fast shards took.
-const PATIENCE_FACTOR: u32 = 4;
+const HEDGE_DELAY_FACTOR: u32 = 4;
 /// Minimum time before a shard is left out, or a node gets a second one, because there is no unused spare.
 const NO_SPARE_MIN: Duration = Duration::from_secs(3);
 /// This time is also at least this many times the time before a spare gets the shard.
@@ -284,11 +284,11 @@ impl<'a> StripeWrite<'a> {
     }
 
     fn hedge_time(&self, shard: usize) -> Option<Instant> {
-        let patience = (self.fast_latency? * PATIENCE_FACTOR).max(PATIENCE_MIN);
+        let hedge_delay = (self.fast_latency? * HEDGE_DELAY_FACTOR).max(HEDGE_DELAY_MIN);
         let progress = &self.shards[shard];
         let delay = match progress.next_fallback? {
-            FallbackLevel::Unused => patience,
-            FallbackLevel::Doubled | FallbackLevel::Doubtful => (patience * NO_SPARE_FACTOR).max(NO_SPARE_MIN),
+            FallbackLevel::Unused => hedge_delay,
+            FallbackLevel::Doubled | FallbackLevel::Doubtful => (hedge_delay * NO_SPARE_FACTOR).max(NO_SPARE_MIN),
         };
         // A shard that waits for others of this client is not late while its node stores those.
         let last_answer = |node: &NodeId| self.position.as_ref().and(self.shared.sends.last_answer(*node));
@@ -317,7 +317,7 @@ impl<'a> StripeWrite<'a> {
         let node = self.spread.assign(shard, level);
         for &late in &self.shards[shard].sending_to {
             // Without a spare, avoiding a node leaves shards out. That is too high a price for a small share of a full link.
-            let is_receiving = self.shared.stores.last_progress(late).is_some_and(|at| at.elapsed() < PATIENCE_MIN);
+            let is_receiving = self.shared.stores.last_progress(late).is_some_and(|at| at.elapsed() < HEDGE_DELAY_MIN);
             if node.is_some() || level != FallbackLevel::Unused || !is_receiving {
                 self.shared.writes.note_failure(late);
             }

@@ -23,12 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 /// After this time, the pod gets an event with the state of its mount pod. The kubelet then calls again.
-const START_PATIENCE: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than a mount waits for the cluster at its end, and shorter than the kubelet waits for a call.
-const STOP_PATIENCE: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
-const USAGE_PATIENCE: Duration = Duration::from_secs(10);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// When running pods first hear that their mount is away, and how often after that.
 const FIRST_WARNING_DELAY: Duration = Duration::from_secs(5);
 const WARNING_INTERVAL: Duration = Duration::from_secs(300);
@@ -107,7 +107,7 @@ impl VolumePublisher {
             asked.await.map_err(|error| Status::internal(error.to_string()))?.0
         };
         let late = |_| Status::unavailable(format!("{} does not respond", self.pods.title(&directory)));
-        timeout(USAGE_PATIENCE, ask).await.map_err(late)?
+        timeout(USAGE_TIMEOUT, ask).await.map_err(late)?
     }
 
     /// Brings back mounts that were killed, and finishes what interrupted calls have begun.
@@ -226,7 +226,7 @@ impl VolumePublisher {
     }
 
     async fn start(&self, directory: &MountDirectory) -> Result<()> {
-        let deadline = Instant::now() + START_PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let turn = self.turn(directory.key()).lock_owned().await;
             match self.advance_start(directory).await? {
@@ -285,7 +285,7 @@ impl VolumePublisher {
 
     /// `last` is the target that has just gone.
     async fn stop_if_unused(&self, directory: &MountDirectory, last: Option<&Path>) -> Result<()> {
-        let deadline = Instant::now() + STOP_PATIENCE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while directory.0.exists() && !directory.is_used()? && !self.advance_stop(directory, last).await? {
             if Instant::now() >= deadline {
                 return Err(Status::unavailable("the previous mount of the volume is still storing its writes"));

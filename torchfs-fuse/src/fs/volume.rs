@@ -55,7 +55,7 @@ use torchfs_protocol::security::TokenId;
 use torchfs_trace::TraceRecorder;
 
 /// How long to wait for the root's attributes, before the last known ones are used.
-const ROOT_PATIENCE: Duration = Duration::from_secs(1);
+const ROOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the kernel caches names and attributes on a read-only mount: until the unmount.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -425,7 +425,7 @@ impl Volume {
         let root = || self.root.lock();
         let before = root().clone();
         let fresh = match before {
-            Some(attr) => match timeout(ROOT_PATIENCE, request).await {
+            Some(attr) => match timeout(ROOT_TIMEOUT, request).await {
                 Ok(Ok(fresh)) => fresh,
                 Ok(Err(_)) | Err(_) => return Ok((attr, Duration::ZERO)),
             },

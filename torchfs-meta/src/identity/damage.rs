@@ -14,7 +14,7 @@ const STORES: [&str; 3] = ["log", "state", "snapshots"];
 
 /// Moves the stores aside. Stores that are already there are kept instead, because the newer ones are only copies of
 /// the peers' data. Can be repeated after a crash.
-pub(super) fn set_aside(directory: &Path) -> Result<()> {
+pub(super) fn quarantine(directory: &Path) -> Result<()> {
     let aside = directory.join(ASIDE);
     std::fs::create_dir_all(&aside).io(|| format!("make {}", aside.display()))?;
     for store in STORES {
@@ -85,11 +85,11 @@ mod tests {
             std::fs::write(path.join("log/0.jnl"), text).expect("writes");
         };
         write("original");
-        set_aside(path).expect("moves");
-        set_aside(path).expect("repeats");
+        quarantine(path).expect("moves");
+        quarantine(path).expect("repeats");
         assert!(!path.join("log").exists());
         write("from the peers");
-        set_aside(path).expect("removes");
+        quarantine(path).expect("removes");
         assert!(!path.join("log").exists());
         write("from the peers");
         restore(path).expect("moves back");

@@ -43,7 +43,7 @@ pub(super) struct StoreDamage {
     /// A description in one line.
     pub(super) description: String,
     /// Whether the damaged stores were moved aside.
-    pub(super) is_set_aside: bool,
+    pub(super) is_quarantined: bool,
     /// Whether the damaged stores are kept after the node votes again, because the cluster continued without them.
     pub(super) is_kept: bool,
 }
@@ -98,8 +98,8 @@ impl MetaIdentity {
             let start = start.map_or(String::new(), |start| format!(" {start:032x}"));
             body.push_str(&format!("met {peer} {incarnation:032x}{start}\n"));
         }
-        if let Some(StoreDamage { description, is_set_aside, is_kept }) = &self.damage {
-            let name = if *is_set_aside { "damage-set-aside" } else { "damage" };
+        if let Some(StoreDamage { description, is_quarantined, is_kept }) = &self.damage {
+            let name = if *is_quarantined { "damage-set-aside" } else { "damage" };
             body.push_str(&format!("{name} {}\n", description.replace('\n', " ")));
             if *is_kept {
                 body.push_str("keep-damaged yes\n");
@@ -134,9 +134,9 @@ impl MetaIdentity {
             return Err(damaged());
         }
         let incarnation = value("incarnation").map_or_else(|| Some(rand::random()), hex);
-        let damage = |name, is_set_aside| {
+        let damage = |name, is_quarantined| {
             let is_kept = value("keep-damaged").is_some();
-            value(name).map(|description| StoreDamage { description: description.to_owned(), is_set_aside, is_kept })
+            value(name).map(|description| StoreDamage { description: description.to_owned(), is_quarantined, is_kept })
         };
         let identity = || {
             Some(MetaIdentity {
@@ -207,9 +207,9 @@ mod tests {
         for born_ns in [None, Some(1_795_347_200_467_602_032)] {
             let mut identity = sample(DirectoryLocation { inode: 12, born_ns });
             for state in [None, Some((false, false)), Some((true, false)), Some((true, true))] {
-                identity.damage = state.map(|(is_set_aside, is_kept)| StoreDamage {
+                identity.damage = state.map(|(is_quarantined, is_kept)| StoreDamage {
                     description: "log: lost".to_owned(),
-                    is_set_aside,
+                    is_quarantined,
                     is_kept,
                 });
                 assert_eq!(MetaIdentity::parse(&identity.render(), Path::new("/x")).expect("parses"), identity);

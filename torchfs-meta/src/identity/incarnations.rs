@@ -166,8 +166,8 @@ impl Incarnations {
 
     /// The path of the damaged stores, if they were moved aside.
     pub fn damaged_stores(&self) -> Option<PathBuf> {
-        let is_set_aside = self.identity.lock().damage.as_ref().is_some_and(|damage| damage.is_set_aside);
-        is_set_aside.then(|| damage::directory(&self.directory))
+        let is_quarantined = self.identity.lock().damage.as_ref().is_some_and(|damage| damage.is_quarantined);
+        is_quarantined.then(|| damage::directory(&self.directory))
     }
 
     /// The damage of the data directory, until the node has received everything again.
@@ -176,11 +176,11 @@ impl Incarnations {
     }
 
     /// Moves damaged stores aside, unless this is already done. New stores can then be created.
-    pub fn set_damage_aside(&self) -> Result<()> {
+    pub fn quarantine_damage(&self) -> Result<()> {
         self.change(|identity| match &mut identity.damage {
-            Some(damage) if !damage.is_set_aside => {
-                damage::set_aside(&self.directory)?;
-                damage.is_set_aside = true;
+            Some(damage) if !damage.is_quarantined => {
+                damage::quarantine(&self.directory)?;
+                damage.is_quarantined = true;
                 Ok(())
             }
             _ => Ok(()),
@@ -192,7 +192,7 @@ impl Incarnations {
         self.change(|identity| match &mut identity.damage {
             Some(damage) => {
                 damage::restore(&self.directory)?;
-                damage.is_set_aside = false;
+                damage.is_quarantined = false;
                 Ok(())
             }
             None => Ok(()),
@@ -210,7 +210,7 @@ impl Incarnations {
     pub fn renew_damaged(&self, description: String) -> Result<()> {
         self.end_with(|identity| {
             identity.renew();
-            identity.damage = Some(StoreDamage { description, is_set_aside: false, is_kept: false });
+            identity.damage = Some(StoreDamage { description, is_quarantined: false, is_kept: false });
         })
     }
 

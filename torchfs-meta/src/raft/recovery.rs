@@ -22,7 +22,7 @@ pub struct DirectoryReport {
     pub log_end: Option<LogId>,
     /// The damage, until the node has received everything again.
     pub damage: Option<String>,
-    /// The last entry that is readable in damaged stores that were set aside.
+    /// The last entry that is readable in damaged stores that were quarantined.
     pub damaged_log_end: Option<LogId>,
 }
 

@@ -53,7 +53,7 @@ pub struct OwnDirectory {
     pub incarnations: Arc<Incarnations>,
     /// The last entry of its log.
     pub log_end: LogEnd,
-    /// The last entry that is readable in damaged stores that were set aside.
+    /// The last entry that is readable in damaged stores that were quarantined.
     pub damaged_log_end: Option<LogId>,
     /// The cluster that its clients expect.
     pub expected_cluster: ExpectedCluster,

@@ -168,7 +168,7 @@ fn release(tx: &mut Tx<'_>, now: Timestamp, stripe: StripeId, cause: ReleaseCaus
 fn give_up(tx: &mut Tx<'_>, stripe: StripeId, record: &AllocationRecord) -> TxResult<()> {
     remove(tx, stripe, record)?;
     file_hashes::forget(tx, stripe)?;
-    if stripe >= counters(tx)?.horizon {
+    if stripe >= counters(tx)?.low_watermark {
         tx.put(keys::forgotten(stripe), &())?;
     }
     let (token, shards) = (record.token, record.profile.shards());

@@ -192,6 +192,6 @@ fn hashes_of_files_come_only_from_the_writer_of_a_stripe_and_end_with_it() {
     machine.release(Some(own), 3, ReleaseCause::Unused);
     machine.release(Some(own), 4, ReleaseCause::GivenUp);
     assert_eq!(stored(&machine), 2);
-    machine.run(MetaOp::Internal(InternalOp::AdvanceHorizon { stripe: StripeId(6) })).expect("advances");
+    machine.run(MetaOp::Internal(InternalOp::AdvanceLowWatermark { stripe: StripeId(6) })).expect("advances");
     assert_eq!(stored(&machine), 1);
 }

@@ -153,7 +153,7 @@ fn a_search_without_places_rests_after_one_lap() {
     let (census, mut search) = (counted(&state, &topology), MoveSearch::default());
     let steps = [(); 6].map(|()| {
         let survey = search.repair(&state.kv, &census, &lost(&topology), (50, 0)).expect("reads");
-        (survey.homeless_shards, search.is_seeking())
+        (survey.unplaceable_shards, search.is_seeking())
     });
     assert_eq!(steps, [(64, true), (128, true), (192, true), (200, false), (200, false), (200, false)]);
 }

@@ -70,7 +70,7 @@ pub(super) fn found(tx: &mut Tx<'_>, times: EntryTimes, cluster: ClusterId, prof
         next_stripe: StripeId(1),
         next_node: NodeId(1),
         map_version: MapVersion(1),
-        horizon: StripeId(1),
+        low_watermark: StripeId(1),
         inodes: 1,
         files: 0,
         bytes: 0,
@@ -274,13 +274,13 @@ pub(super) fn reserve_stripes(tx: &mut Tx<'_>, count: u32) -> TxResult<StripeId>
 }
 
 /// Advances the low watermark. It never goes back, and never passes the last reserved id.
-pub(super) fn advance_horizon(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()> {
-    let horizon = edit_counters(tx, |counters| {
-        counters.horizon = stripe.min(counters.next_stripe).max(counters.horizon);
-        counters.horizon
+pub(super) fn advance_low_watermark(tx: &mut Tx<'_>, stripe: StripeId) -> TxResult<()> {
+    let low_watermark = edit_counters(tx, |counters| {
+        counters.low_watermark = stripe.min(counters.next_stripe).max(counters.low_watermark);
+        counters.low_watermark
     })?;
-    super::file_hashes::expire(tx, horizon)?;
-    for (key, _) in tx.scan(&[keys::FORGOTTEN], &keys::forgotten(horizon), FORGOTTEN_MAX)? {
+    super::file_hashes::expire(tx, low_watermark)?;
+    for (key, _) in tx.scan(&[keys::FORGOTTEN], &keys::forgotten(low_watermark), FORGOTTEN_MAX)? {
         tx.delete(key);
     }
     Ok(())

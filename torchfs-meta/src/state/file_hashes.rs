@@ -23,8 +23,8 @@ pub(super) fn record(tx: &mut Tx<'_>, id: StripeId, hashes: &FileHashes, allocat
     if files > most {
         return fail(ErrorKind::InvalidInput, format!("hashes of {files} files; at most {most} are possible"));
     }
-    let is_uncommitted =
-        (counters.horizon..counters.next_stripe).contains(&id) && tx.get::<StripeRecord>(&keys::stripe(id))?.is_none();
+    let is_uncommitted = (counters.low_watermark..counters.next_stripe).contains(&id)
+        && tx.get::<StripeRecord>(&keys::stripe(id))?.is_none();
     if is_uncommitted && files > 0 && fits(files, allocated_bytes) {
         tx.put(TreeTable::UncommittedFileHashes.key(id.0), &files)?;
         tx.put(TreeTable::FileHashes.key(id.0), hashes)?;
@@ -52,9 +52,9 @@ pub(super) fn forget(tx: &mut Tx<'_>, id: StripeId) -> TxResult<()> {
 }
 
 /// Forgets those of stripes that can no longer be committed.
-pub(super) fn expire(tx: &mut Tx<'_>, horizon: StripeId) -> TxResult<()> {
+pub(super) fn expire(tx: &mut Tx<'_>, low_watermark: StripeId) -> TxResult<()> {
     let table = TreeTable::UncommittedFileHashes;
-    let expired = tx.scan(&table.start(), &table.key(horizon.0), STRIPES_MAX)?;
+    let expired = tx.scan(&table.start(), &table.key(low_watermark.0), STRIPES_MAX)?;
     expired.iter().filter_map(|(key, _)| keys::last_number(key)).try_for_each(|id| forget(tx, StripeId(id)))
 }
 

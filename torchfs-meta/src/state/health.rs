@@ -181,7 +181,9 @@ pub(super) fn condition(tx: &Tx<'_>, id: StripeId, down: &DownNodes) -> TxResult
     Ok(match stripe::find(tx, id)? {
         Some(record) if record.garbage_since.is_some() => StripeCondition::Deleted,
         Some(record) => redundancy(&record, down).condition,
-        None if id < counters(tx)?.horizon || tx.get::<()>(&keys::forgotten(id))?.is_some() => StripeCondition::Deleted,
+        None if id < counters(tx)?.low_watermark || tx.get::<()>(&keys::forgotten(id))?.is_some() => {
+            StripeCondition::Deleted
+        }
         None => StripeCondition::Uncommitted,
     })
 }

@@ -155,7 +155,7 @@ pub use standalone::StandaloneMetaStore;
 pub(crate) use tolerance::tolerance_table;
 pub use totals::{
     Totals, abandoned, are_used_only_by, do_answers_exceed, fs_stat, garbage_bytes, garbage_shards, has_silent_clients,
-    horizon, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
+    low_watermark, map, next_stripe, nodes, orphans, orphans_in, orphans_key, orphans_with_data, totals,
 };
 pub(crate) use totals::{garbage_within, map_version, node_record};
 pub(crate) use tree_count::{COUNTED_ENTRIES_MAX, are_entries_counted};
@@ -471,7 +471,7 @@ fn run_internal(tx: &mut Tx<'_>, times: EntryTimes, op: &InternalOp) -> TxResult
         InternalOp::Found { cluster, profile } => cluster::found(tx, times, *cluster, *profile).map(done),
         InternalOp::SetNodeState { node, state } => cluster::set_node_state(tx, *node, *state).map(done),
         InternalOp::ReserveStripes { count } => cluster::reserve_stripes(tx, *count).map(OpReply::Stripes),
-        InternalOp::AdvanceHorizon { stripe } => cluster::advance_horizon(tx, *stripe).map(done),
+        InternalOp::AdvanceLowWatermark { stripe } => cluster::advance_low_watermark(tx, *stripe).map(done),
         InternalOp::Deleted(shards) => stripe::deleted(tx, shards).map(done),
         InternalOp::DropShards(shards) => stripe::drop_shards(tx, shards).map(done),
         InternalOp::SetRemoval { node, has_begun } => cluster::set_removal(tx, *node, *has_begun).map(done),

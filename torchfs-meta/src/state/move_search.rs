@@ -91,7 +91,7 @@ impl MoveSearch {
             urgent: found.into_list(),
             shards,
             bytes: waiting().map(|amount| amount.bytes).sum(),
-            homeless_shards: all.map_or(0, |all| all.count.max(all.last_count.unwrap_or(0))).min(shards),
+            unplaceable_shards: all.map_or(0, |all| all.count.max(all.last_count.unwrap_or(0))).min(shards),
             unreadable_stripes: tally.stripes(|class| !class.is_readable()),
             leaving: leaving().filter(|_| census.has_all()).map(|(node, shards)| (node, shards.all.count)).collect(),
         })

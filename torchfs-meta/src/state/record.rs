@@ -15,7 +15,7 @@ pub(super) struct StateCounters {
     pub next_node: NodeId,
     pub map_version: MapVersion,
     /// An unknown stripe below this id can no longer be committed.
-    pub horizon: StripeId,
+    pub low_watermark: StripeId,
     /// Inodes with a name.
     pub inodes: u64,
     /// Regular files with a name.

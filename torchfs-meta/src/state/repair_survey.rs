@@ -48,7 +48,7 @@ pub struct RepairSurvey {
     /// Their size.
     pub bytes: u64,
     /// Shards of the stripes for which no node can do anything.
-    pub homeless_shards: u64,
+    pub unplaceable_shards: u64,
     /// Stripes of which too few shards can be read now.
     pub unreadable_stripes: u64,
     /// The nodes that leave, with the number of their shards that files need.
@@ -66,7 +66,7 @@ pub fn repair_survey(view: &dyn KvRead, nodes: &NodeAvailability, limit: usize, 
     for id in degraded(&tx, &nodes.leaving)? {
         let record = stripe::get_named(&tx, StripeId(id))?;
         survey.count(&examine(record.clone(), nodes).0);
-        survey.homeless_shards += urgent.add(record, u32::MAX);
+        survey.unplaceable_shards += urgent.add(record, u32::MAX);
     }
     Ok(RepairSurvey { urgent: urgent.into_list(), ..survey })
 }
@@ -216,6 +216,6 @@ mod tests {
     #[test]
     fn stripes_without_a_spare_node_are_only_counted() {
         let survey = survey(&damaged(&[&[5], &[5], &[0]]), 5, 9, 0);
-        assert_eq!((ids(&survey), survey.homeless_shards), (vec![3], 2));
+        assert_eq!((ids(&survey), survey.unplaceable_shards), (vec![3], 2));
     }
 }

@@ -7,8 +7,8 @@ use super::record::StripeRecord;
 use super::tx::{Tx, decode};
 use super::{
     BlockingDelegation, COUNTED_ENTRIES_MAX, SnapshotHost, apply_from, are_entries_counted, are_stripes_counted,
-    changes, creates_scope, delegations, drops_versions, fs_stat, garbage_shards, health, horizon, map, nodes, query,
-    query_feature, run_snapshot_work, totals,
+    changes, creates_scope, delegations, drops_versions, fs_stat, garbage_shards, health, low_watermark, map, nodes,
+    query, query_feature, run_snapshot_work, totals,
 };
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Durability, Kv, KvRead};
@@ -344,7 +344,7 @@ impl MetaStore for StandaloneMetaStore {
         Ok(HeartbeatReply {
             map: map(self.view())?.version,
             delete: garbage_shards(self.view(), beat.node, before, DELETE_MAX)?,
-            horizon: horizon(self.view())?,
+            low_watermark: low_watermark(self.view())?,
         })
     }
 

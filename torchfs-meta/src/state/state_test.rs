@@ -238,8 +238,8 @@ fn deleted_garbage_is_forgotten_and_its_stripe_stays_refused() {
     assert_eq!(abandoned(&machine.kv, &[StripeId(5), StripeId(6)]).expect("reads"), [StripeId(5)]);
     let again = machine.run(create(InodeId::ROOT, "b", Some(one_stripe(5, 0, 10))));
     assert_eq!(again.expect_err("is stale").kind(), ErrorKind::Stale);
-    machine.run(MetaOp::Internal(InternalOp::AdvanceHorizon { stripe: StripeId(8) })).expect("advances");
-    assert_eq!(horizon(&machine.kv).expect("reads"), StripeId(8));
+    machine.run(MetaOp::Internal(InternalOp::AdvanceLowWatermark { stripe: StripeId(8) })).expect("advances");
+    assert_eq!(low_watermark(&machine.kv).expect("reads"), StripeId(8));
     for id in 5..8 {
         let late = machine.run(create(InodeId::ROOT, "b", Some(one_stripe(id, 0, 10))));
         assert_eq!(late.expect_err("is stale").kind(), ErrorKind::Stale);

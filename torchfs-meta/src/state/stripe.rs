@@ -112,7 +112,7 @@ fn admit_one(tx: &mut Tx<'_>, id: StripeId, given: Option<&Stripe>) -> TxResult<
         return Ok(data_bytes);
     }
     let counters = counters(tx)?;
-    if id < counters.horizon || tx.get::<()>(&keys::forgotten(id))?.is_some() {
+    if id < counters.low_watermark || tx.get::<()>(&keys::forgotten(id))?.is_some() {
         return stale(id);
     }
     match given {
@@ -389,7 +389,7 @@ pub(super) fn deleted(tx: &mut Tx<'_>, shards: &[ShardId]) -> TxResult<()> {
 fn forget(tx: &mut Tx<'_>, id: StripeId) -> TxResult<()> {
     tx.delete(keys::stripe(id));
     super::file_hashes::forget(tx, id)?;
-    if id >= counters(tx)?.horizon {
+    if id >= counters(tx)?.low_watermark {
         tx.put(keys::forgotten(id), &())?;
     }
     Ok(())

@@ -262,8 +262,8 @@ pub(crate) fn garbage_within(
 }
 
 /// Unknown stripes below this id are given up. Fails if the cluster is not founded.
-pub fn horizon(view: &dyn KvRead) -> Result<StripeId> {
-    Ok(counters(&Tx::new(view))?.horizon)
+pub fn low_watermark(view: &dyn KvRead) -> Result<StripeId> {
+    Ok(counters(&Tx::new(view))?.low_watermark)
 }
 
 /// The first stripe id that is not reserved yet. Fails if the cluster is not founded.
@@ -275,11 +275,11 @@ pub fn next_stripe(view: &dyn KvRead) -> Result<StripeId> {
 /// is deleted after its grace period. Fails if the cluster is not founded.
 pub fn abandoned(view: &dyn KvRead, stripes: &[StripeId]) -> Result<Vec<StripeId>> {
     let tx = Tx::new(view);
-    let horizon = counters(&tx)?.horizon;
+    let low_watermark = counters(&tx)?.low_watermark;
     let mut abandoned = Vec::new();
     for &id in stripes {
         let given_up =
-            id < horizon || tx.get::<()>(&keys::forgotten(id)).map_err(torchfs_protocol::Error::from)?.is_some();
+            id < low_watermark || tx.get::<()>(&keys::forgotten(id)).map_err(torchfs_protocol::Error::from)?.is_some();
         if given_up && stripe::find(&tx, id)?.is_none() {
             abandoned.push(id);
         }

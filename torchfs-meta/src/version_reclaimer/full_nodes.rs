@@ -47,17 +47,17 @@ fn needed(cluster: &CountedCluster, nodes: &[Candidate], is_short: impl Fn(&Cand
 }
 
 impl MetadataServer {
-    /// Takes one step. `has_homeless` tells whether repair has found no place for a shard.
+    /// Takes one step. `has_unplaceable` tells whether repair has found no place for a shard.
     pub(crate) async fn free_full_nodes(
         &self,
         term: u64,
         cluster: &CountedCluster,
-        has_homeless: bool,
+        has_unplaceable: bool,
     ) -> Result<(), MetaFault> {
         let with_reserve = self.node_tracker.lock().for_term(term).with_reserve(&cluster.nodes);
         let (tight, excess) = tight_nodes(cluster, &self.lasting_nodes(term, &cluster.nodes)?);
         let mut full = needed(cluster, &with_reserve, |node| is_node_full(node.capacity_bytes, node.used_bytes));
-        if !full.is_empty() && !self.do_files_lack_places(cluster, has_homeless).await? {
+        if !full.is_empty() && !self.do_files_lack_places(cluster, has_unplaceable).await? {
             full.clear();
         }
         let needs = tight.iter().map(|node| (*node, SpaceNeed::Soon));
@@ -107,11 +107,11 @@ impl MetadataServer {
     }
 
     /// Whether a file has a crowded stripe, or a degraded one while repair finds no place.
-    async fn do_files_lack_places(&self, cluster: &CountedCluster, has_homeless: bool) -> Result<bool> {
+    async fn do_files_lack_places(&self, cluster: &CountedCluster, has_unplaceable: bool) -> Result<bool> {
         let lacks = |cluster: &CountedCluster| {
             cluster.census.tally.classes.keys().any(|class| match class.condition {
                 StripeCondition::Whole => class.is_crowded(&cluster.machines.topology),
-                condition => condition == StripeCondition::Degraded && has_homeless,
+                condition => condition == StripeCondition::Degraded && has_unplaceable,
             })
         };
         Ok(lacks(cluster) && lacks(&self.survey().await?.files))

@@ -125,7 +125,7 @@ impl SpeculativePages {
             return;
         }
         let guesses = self.history.guesses();
-        let Some(horizon) = guesses.last() else { return };
+        let Some(last_guess) = guesses.last() else { return };
         let last_key = self.history.last_key().to_owned();
         for (previous, guess) in std::iter::once(&last_key).chain(&guesses).zip(&guesses) {
             let reaches = |page: &ObjectPage| end_of(page).is_none_or(|(end, _)| end >= guess);
@@ -134,7 +134,7 @@ impl SpeculativePages {
             }
             // Guesses that went much too far must not keep all memory.
             if self.pages.len() >= PAGES_MAX
-                && let Some(farthest) = self.pages.last_entry().filter(|page| page.key() > horizon)
+                && let Some(farthest) = self.pages.last_entry().filter(|page| page.key() > last_guess)
             {
                 farthest.remove();
                 self.discarded_pages += 1;

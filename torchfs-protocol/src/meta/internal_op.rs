@@ -31,7 +31,7 @@ pub enum InternalOp {
         count: u32,
     },
     /// Gives up the uncommitted stripes below this id. A later commit that names one of them is `Stale`.
-    AdvanceHorizon {
+    AdvanceLowWatermark {
         /// The first stripe that is not given up.
         stripe: StripeId,
     },

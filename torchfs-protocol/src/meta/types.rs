@@ -464,7 +464,7 @@ pub struct HeartbeatReply {
     /// Shards to delete, at most a few hundred at a time. A later heartbeat confirms them.
     pub delete: Vec<ShardId>,
     /// The low watermark: shards of uncommitted stripes below this id may be deleted, because the stripes were given up.
-    pub horizon: StripeId,
+    pub low_watermark: StripeId,
 }
 
 /// A request to allocate stripes.

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const CLUSTER: ClusterId = ClusterId(7);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MIB: usize = 1 << 20;
 
 async fn start(connections: usize, arriving_bytes: usize) -> Running {
@@ -46,7 +46,7 @@ async fn is_hung_up_on(stream: &mut TcpStream) -> bool {
 async fn put(client: &StoreClient, stripe: u64, bytes: usize) -> Result<()> {
     let data = content(bytes);
     let checksums = block_checksums(&data);
-    timeout(PATIENCE, client.put(shard(stripe), data.into(), checksums)).await.expect("in time")
+    timeout(TIMEOUT, client.put(shard(stripe), data.into(), checksums)).await.expect("in time")
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn a_client_that_reads_no_responses_uses_little_memory_and_delays_no_other
     assert!(answers.iter().all(Result::is_ok));
     assert_eq!(store.take_requests().get_many, 1, "no further response was made for the silent one");
     let mut rest = Vec::new();
-    timeout(PATIENCE, silent.read_to_end(&mut rest)).await.expect("is hung up on").ok();
+    timeout(TIMEOUT, silent.read_to_end(&mut rest)).await.expect("is hung up on").ok();
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn silent_connections_make_room_for_a_new_client() {
     put(&client, 2, 1000).await.expect("served at once");
     // The first connections are closed, the last ones are open.
     for stream in &mut silent[..20] {
-        assert!(timeout(PATIENCE, stream.read(&mut [0])).await.expect("hung up on").map_or(true, |bytes| bytes == 0));
+        assert!(timeout(TIMEOUT, stream.read(&mut [0])).await.expect("hung up on").map_or(true, |bytes| bytes == 0));
     }
     assert!(!is_hung_up_on(silent.last_mut().expect("one")).await);
     client.get(whole(1, 1000)).await.expect("read");

@@ -29,7 +29,7 @@ use crate::meta::{
     MembersRequest, MetaQuery, MetaResponse, MetaStore, OpenFilesReport, QueryReply, Watch, WatchAnswer,
     quota_exceeded,
 };
-use crate::patience::Patience;
+use crate::retry_timeout::RetryTimeout;
 use crate::security::TokenId;
 use crate::settings::{CHANGE_REPEATED_MAX, CONNECT_DEADLINE, META_ATTEMPT_DEADLINE, META_DEADLINE};
 use crate::shard::space_is_being_freed;
@@ -59,7 +59,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A node that has not answered for this long may hang. The other nodes are then asked for a new leader.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Deadline for the answer of another node.
 const PROBE_DEADLINE: Duration = Duration::from_millis(500);
@@ -68,7 +68,7 @@ const PROBE_DEADLINE: Duration = Duration::from_millis(500);
 const REDIRECTS_MAX: u32 = 2;
 
 /// How long an allocation is retried after the leader has first answered that it lacks storage nodes or space.
-const ALLOCATE_PATIENCE: Duration = Duration::from_secs(5);
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The deadline of a request once the leader has answered that it is slow. The backlog may be the client's own commits.
 /// Metadata [keeps the answers](crate::settings::CLIENT_EXPIRY_MIN) to changes for at least this long.
@@ -83,7 +83,7 @@ pub struct MetaClient {
     cluster: ClusterId,
     endpoint: Endpoint,
     nodes: Mutex<NodeConnections>,
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     format_level: KnownFormatLevel,
     member_query: member_addrs::MemberQuery,
     attempt_deadline: AttemptDeadline,
@@ -105,7 +105,7 @@ struct RetriableRequest<'a, T> {
     make: &'a (dyn Fn() -> MetaMessage + Send + Sync),
     take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
     /// How long it is retried while the leader [lacks storage](lacks_storage).
-    patience: Duration,
+    retry_timeout: Duration,
     history: &'a SendHistory,
 }
 
@@ -173,7 +173,7 @@ impl MetaClient {
                 cluster,
                 endpoint,
                 nodes: Mutex::new(NodeConnections { all, next }),
-                patience: Patience::default(),
+                retry_timeout: RetryTimeout::default(),
                 format_level: KnownFormatLevel::default(),
                 member_query: member_addrs::MemberQuery::default(),
                 attempt_deadline,
@@ -186,8 +186,8 @@ impl MetaClient {
 
     /// Makes changes and queries wait for a leader. The same request is repeated, so a change is made once.
     #[must_use]
-    pub fn with_patience(self, patience: Patience) -> Self {
-        MetaClient { patience, ..self }
+    pub fn with_retry_timeout(self, retry_timeout: RetryTimeout) -> Self {
+        MetaClient { retry_timeout, ..self }
     }
 
     /// The connected cluster.
@@ -205,10 +205,10 @@ impl MetaClient {
         &self,
         make: &(dyn Fn() -> MetaRpcRequest + Send + Sync),
         take: fn(MetaReply) -> Option<Result<T, MetaFault>>,
-        patience: Duration,
+        retry_timeout: Duration,
     ) -> Result<T> {
         let make = &|| MetaMessage::Base(make());
-        self.ask(RetriableRequest { make, take, patience, history: &SendHistory::default() }).await
+        self.ask(RetriableRequest { make, take, retry_timeout, history: &SendHistory::default() }).await
     }
 
     /// Sends the query of a feature, which has a message of its own.
@@ -222,8 +222,8 @@ impl MetaClient {
             _ => None,
         };
         let history = &SendHistory::default();
-        let attempt = || self.ask(RetriableRequest { make: &make, take, patience: META_DEADLINE, history });
-        self.patience.repeat(WaitCause::Metadata, attempt).await
+        let attempt = || self.ask(RetriableRequest { make: &make, take, retry_timeout: META_DEADLINE, history });
+        self.retry_timeout.repeat(WaitCause::Metadata, attempt).await
     }
 
     async fn ask<T: Send>(&self, ask: RetriableRequest<'_, T>) -> Result<T> {
@@ -242,7 +242,7 @@ impl MetaClient {
             let deadline = self.attempt_deadline.get().min(left);
             let failure = match self.attempt_watched(&target, &ask, deadline, &failures).await {
                 AttemptOutcome::Answer(answer) => {
-                    holder.inspect(|holder| self.patience.end_wait_for(holder));
+                    holder.inspect(|holder| self.retry_timeout.end_wait_for(holder));
                     return answer;
                 }
                 AttemptOutcome::Leader(leader) => {
@@ -261,14 +261,14 @@ impl MetaClient {
                 }
                 AttemptOutcome::Busy(error) => {
                     if lacks_storage(&error)
-                        && lacks_storage_since.get_or_insert_with(Instant::now).elapsed() >= ask.patience
+                        && lacks_storage_since.get_or_insert_with(Instant::now).elapsed() >= ask.retry_timeout
                     {
                         return Err(error);
                     }
                     if error.to_string() == LEADER_IS_SLOW {
                         total = SLOW_LEADER_DEADLINE;
                     }
-                    holder = self.patience.note_refusal(&error).or(holder);
+                    holder = self.retry_timeout.note_refusal(&error).or(holder);
                     failures.note(target.addr(), error.clone());
                     error
                 }
@@ -282,7 +282,7 @@ impl MetaClient {
             };
             let pause = if failure.is_busy() { overload.next_pause() } else { election.next_pause() };
             if start.elapsed() + pause >= total {
-                let is_for_writer = ask.patience < META_DEADLINE && lacks_storage(&failure);
+                let is_for_writer = ask.retry_timeout < META_DEADLINE && lacks_storage(&failure);
                 return Err(if is_for_writer { failure } else { failures.no_answer(&failure, total) });
             }
             sleep(pause).await;
@@ -321,7 +321,7 @@ impl MetaClient {
         tokio::select! {
             biased;
             outcome = &mut attempt => return outcome,
-            () = target.progress().silent_for(PATIENCE, began) => {}
+            () = target.progress().silent_for(TIMEOUT, began) => {}
         }
         ask.may_be_done();
         tokio::select! {
@@ -446,7 +446,7 @@ impl MetaStore for MetaClient {
         let began = Instant::now();
         let history = &SendHistory::default();
         let attempt = || async {
-            let ask = RetriableRequest { make: &make, take: apply_reply_in, patience: META_DEADLINE, history };
+            let ask = RetriableRequest { make: &make, take: apply_reply_in, retry_timeout: META_DEADLINE, history };
             let answer = self.ask(ask).await;
             let is_too_old =
                 history.unclear_since.get().is_some_and(|since: &Instant| since.elapsed() >= CHANGE_REPEATED_MAX);
@@ -458,7 +458,7 @@ impl MetaStore for MetaClient {
                 _ => error,
             })
         };
-        match self.patience.repeat(WaitCause::Metadata, attempt).await {
+        match self.retry_timeout.repeat(WaitCause::Metadata, attempt).await {
             Ok(response) => Ok(response),
             Err(error) => Err(self.fence_rejected_commit(&command, began, error).await),
         }
@@ -470,12 +470,12 @@ impl MetaStore for MetaClient {
         }
         let make = || MetaRpcRequest::QueryWithHashes { query: query.clone() };
         let attempt = || self.ask_once(&make, query_reply_in, META_DEADLINE);
-        self.patience.repeat(WaitCause::Metadata, attempt).await
+        self.retry_timeout.repeat(WaitCause::Metadata, attempt).await
     }
 
     async fn allocate(&self, request: Allocate) -> Result<Vec<Allocation>> {
         let make = || MetaRpcRequest::Allocate { request: request.clone() };
-        self.ask_once(&make, taking!(Allocate), ALLOCATE_PATIENCE).await.map_err(|error| {
+        self.ask_once(&make, taking!(Allocate), ALLOCATE_TIMEOUT).await.map_err(|error| {
             // The encoding of an error does not say whether it is busy, for which writers wait longer, or of a quota.
             let (text, busy, quota) = (error.to_string(), space_is_being_freed(), quota_exceeded(""));
             match text.starts_with(&quota.to_string()) {
@@ -513,8 +513,8 @@ impl MetaStore for MetaClient {
     async fn report_open_files(&self, report: OpenFilesReport) -> Result<()> {
         let make = || MetaMessage::Base(MetaRpcRequest::ReportOpenFiles { report: report.clone() });
         let history = &SendHistory::default();
-        let (take, patience) = (taking!(ReportOpenFiles), Duration::ZERO);
-        let ask = RetriableRequest { make: &make, take, patience, history };
+        let (take, retry_timeout) = (taking!(ReportOpenFiles), Duration::ZERO);
+        let ask = RetriableRequest { make: &make, take, retry_timeout, history };
         let (mut asked, mut outcome) =
             (BTreeSet::new(), Err(Error::new(ErrorKind::Unavailable, "no metadata node is known")));
         loop {

@@ -35,7 +35,7 @@ const REQUEST_BYTES: usize = 512 << 10;
 const DECLARED_BYTES: usize = 32 << 20;
 const SMALL_SHARD_BYTES: usize = 100;
 const CLUSTER: ClusterId = ClusterId(7);
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 struct RelayState {
@@ -66,7 +66,7 @@ impl RelayedNode {
 
     async fn in_front_of(node: Running, content: Vec<u8>, accepted_max: usize) -> RelayedNode {
         let (_clock_holder, held) = mpsc::channel();
-        tokio::task::spawn_blocking(move || held.recv_timeout(PATIENCE));
+        tokio::task::spawn_blocking(move || held.recv_timeout(TIMEOUT));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
         let addr = listener.local_addr().expect("bound").to_string();
         let relay = Arc::<RelayState>::default();
@@ -120,7 +120,7 @@ impl RelayState {
 /// Waits without moving the clock. It gives up silently, so that the caller's assertion shows the values.
 async fn yield_until(condition: impl Fn() -> bool) {
     let began = Instant::now();
-    while !condition() && began.elapsed() < PATIENCE / 10 {
+    while !condition() && began.elapsed() < TIMEOUT / 10 {
         yield_now().await;
     }
 }

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 const CLUSTER: ClusterId = ClusterId(7);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn shard(stripe: u64) -> ShardId {
     ShardId { stripe: StripeId(stripe), index: 0 }
@@ -64,7 +64,7 @@ impl Running {
 
     pub(super) async fn stop(self) {
         self.stop.cancel();
-        tokio::time::timeout(PATIENCE, self.server).await.expect("in time").expect("no panic");
+        tokio::time::timeout(TIMEOUT, self.server).await.expect("in time").expect("no panic");
     }
 }
 
@@ -138,7 +138,7 @@ pub(super) async fn until(what: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect("happens in time");
+    tokio::time::timeout(TIMEOUT, wait).await.expect("happens in time");
 }
 
 #[tokio::test]
@@ -200,9 +200,9 @@ async fn an_answer_too_large_for_a_frame_is_an_error_and_not_the_end() {
     let node = Running::start(|server| server.raft(Arc::new(Inflating))).await;
     let (_, cluster) = watch::channel(Some(CLUSTER));
     let client = RaftClient::new(&node.addr, Endpoint::following(cluster));
-    let error = client.call(vec![1; 2].into(), PATIENCE).await.expect_err("too large");
+    let error = client.call(vec![1; 2].into(), TIMEOUT).await.expect_err("too large");
     assert_eq!(error.kind(), ErrorKind::TooLarge);
-    assert!(client.call(Payload::default(), PATIENCE).await.expect("still there").is_empty());
+    assert!(client.call(Payload::default(), TIMEOUT).await.expect("still there").is_empty());
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn a_restarted_server_is_found_again() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, again).await.expect("found again");
+    tokio::time::timeout(TIMEOUT, again).await.expect("found again");
 }
 
 #[tokio::test]
@@ -397,7 +397,7 @@ async fn invalid_connections_do_not_disturb_a_server() {
         .expect("greeted");
     liar.write_all(b"TFm\x01\xff\xff\xff\xff\xff\xff\xff\xff").await.expect("sends");
     let mut end = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, liar.read_to_end(&mut end)).await.expect("is hung up on");
+    let read = tokio::time::timeout(TIMEOUT, liar.read_to_end(&mut end)).await.expect("is hung up on");
     assert!(read.map_or(true, |bytes| bytes == 0));
 
     let client = StoreClient::new(&node.addr, Endpoint::of_cluster(CLUSTER));

@@ -364,7 +364,7 @@ async fn puts_at_once_do_not_share_the_same_room() {
 }
 
 #[tokio::test]
-async fn a_bad_arrival_leaves_no_room_set_aside() {
+async fn a_bad_arrival_leaves_no_space_reserved() {
     let root = tempfile::tempdir().expect("temp directory");
     let store = open_with(root.path(), Some(300_000));
     let data = content(200_000, 1);

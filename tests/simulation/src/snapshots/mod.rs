@@ -7,7 +7,7 @@ mod quota;
 mod rounds;
 mod writers;
 
-use crate::cluster::{METAS, Machines, client_ip, connect_with_patience, meta_ip, store_ip};
+use crate::cluster::{METAS, Machines, client_ip, connect_with_retry_timeout, meta_ip, store_ip};
 use crate::faults::{FaultSchedule, LastingFault};
 use crate::lost_disks;
 use model::SourceModel;
@@ -31,7 +31,7 @@ pub const STORES: usize = 5;
 const DEADLINE: Duration = Duration::from_secs(600);
 
 /// Longer than the scenario, so that no call fails for an election.
-const PATIENCE: Duration = Duration::from_secs(900);
+const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// How long a leader is stopped or cut off. It may return before an election, or after the next build.
 const FAULT_MS: Range<u64> = 200..2_500;
@@ -117,7 +117,7 @@ impl ScenarioState {
 }
 
 async fn connect_client() -> Client {
-    Box::pin(connect_with_patience(PATIENCE)).await
+    Box::pin(connect_with_retry_timeout(TIMEOUT)).await
 }
 
 /// The part of the scenario that runs between the steps of the simulation.

@@ -2,7 +2,7 @@
 
 use super::work::{DIRECTORIES, LAZY_FILES};
 use super::{
-    Neighbour, NeighbourEvent, PATIENCE, POLL_INTERVAL, Phase, ScenarioState, TIGHT_QUOTA_BYTES, WIDE_QUOTA_BYTES,
+    Neighbour, NeighbourEvent, POLL_INTERVAL, Phase, ScenarioState, TIGHT_QUOTA_BYTES, TIMEOUT, WIDE_QUOTA_BYTES,
 };
 use crate::cluster::{ADMINISTRATOR, connect_as};
 use crate::write_back::STORES;
@@ -28,7 +28,7 @@ const COLLECTION_TIME: Duration = Duration::from_secs(5);
 pub async fn run(state: &ScenarioState, neighbour: Option<Neighbour>) -> Result<()> {
     // The first metadata node saves the credentials.
     sleep(POLL_INTERVAL).await;
-    let client = connect_as(state.machines.keyring(ADMINISTRATOR), PATIENCE).await?;
+    let client = connect_as(state.machines.keyring(ADMINISTRATOR), TIMEOUT).await?;
     while client.meta().map().await?.nodes.iter().filter(|node| node.state == NodeState::Up).count() < STORES {
         sleep(POLL_INTERVAL).await;
     }
@@ -62,7 +62,7 @@ async fn set_up_team(state: &ScenarioState, client: &Client, team: &str, quota: 
         client.set_snapshot_quota(&top, quota).await?;
     }
     let (access, scope) = (ClientAccess::ReadWrite, TokenOptions::default().name(team).write(&top).read("/datasets"));
-    let token = create_token_with(client, TokenGrant::Client(access), PATIENCE, &scope).await?;
+    let token = create_token_with(client, TokenGrant::Client(access), TIMEOUT, &scope).await?;
     let (credentials, _) = join(&token, Role::Client(access)).await?;
     state.machines.keyring(team).save(&KnownCluster { credentials, metadata_addrs: token.metadata_addrs })?;
     Ok(token.id)

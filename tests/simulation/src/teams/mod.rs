@@ -55,7 +55,7 @@ const DOWN: Duration = Duration::from_millis(300);
 
 /// By then everything must have ended.
 const DEADLINE: Duration = Duration::from_secs(400);
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -130,7 +130,7 @@ impl ScenarioState {
 
     /// A client of a team that uses write-back and caches metadata, as a mount does.
     async fn connect(&self, team: &str) -> Result<Client> {
-        let client = connect_as(self.machines.keyring(team), PATIENCE).await?;
+        let client = connect_as(self.machines.keyring(team), TIMEOUT).await?;
         client.namespace().cache_metadata().await;
         client.allow_write_back().await;
         Ok(client)
@@ -269,7 +269,7 @@ async fn run_team_b(state: &ScenarioState) -> Result<()> {
         state.results.borrow_mut().push(format!("{call}: {:?}", outcome.map_err(|error| error.kind())));
     }
     client.sync().await?;
-    let stored = work::describe_tree(&connect_as(state.machines.keyring("b"), PATIENCE).await?, "/teams/b").await?;
+    let stored = work::describe_tree(&connect_as(state.machines.keyring("b"), TIMEOUT).await?, "/teams/b").await?;
     state.results.borrow_mut().extend(stored);
     Ok(())
 }

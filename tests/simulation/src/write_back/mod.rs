@@ -7,7 +7,7 @@ mod history;
 mod ledger;
 mod workload;
 
-use crate::cluster::{METAS, Machines, client_ip, connect_with_patience, meta_ip, store_ip};
+use crate::cluster::{METAS, Machines, client_ip, connect_with_retry_timeout, meta_ip, store_ip};
 use crate::faults::FaultSchedule;
 use faults::FaultPlan;
 use futures::future::join_all;
@@ -34,7 +34,7 @@ pub const OPERATIONS: u64 = 150;
 const DEADLINE: Duration = Duration::from_secs(100);
 
 /// Longer than the scenario, so that no queue is refused at the retry timeout.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Time between two comparisons of the cluster with the histories, besides those after a `sync` or a waiting call.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(250);
@@ -61,7 +61,7 @@ impl WriteBackScenario {
                 let ledger = ledger.clone();
                 async move {
                     wait_until(&ledger, |ledger| ledger.is_prepared).await;
-                    let client = connect_with_patience(PATIENCE).await;
+                    let client = connect_with_retry_timeout(TIMEOUT).await;
                     client.allow_write_back().await;
                     let mut workload = WriteBackWorkload::new(ledger.clone(), client.clone(), own, seed);
                     tokio::select! {
@@ -114,7 +114,7 @@ async fn observe_continually(ledger: &SharedLedger, machines: &Machines) -> ! {
 
 /// The life of the client without write-back.
 async fn work_and_check(ledger: &SharedLedger, machines: &Machines, own: usize, seed: u64) {
-    let client = connect_with_patience(PATIENCE).await;
+    let client = connect_with_retry_timeout(TIMEOUT).await;
     while let Err(error) = Box::pin(prepare(&client)).await {
         ledger.lock().clients[own].activity = format!("prepares the cluster: {error}");
         sleep(RETRY_PAUSE).await;

@@ -1,6 +1,6 @@
 //! Cache groups of real clients: reads while cache nodes and leaders fail, and the predictions of `torchfs sim`.
 
-use crate::cluster::{PATIENCE, TestCluster, content, until};
+use crate::cluster::{TIMEOUT, TestCluster, content, until};
 use crate::network::{cut_off, is_listening, new_addr};
 use crate::seeded::{scenario_with_real_files, seed};
 use bytes::Bytes;
@@ -76,12 +76,12 @@ impl StoredFiles {
     async fn read(&self, client: &Client, epoch: Option<u64>, order: &[u32]) {
         if let Some(epoch) = epoch {
             let announced = Box::pin(client.announce(EpochOrder::indices(epoch, "/data", order.to_vec())));
-            timeout(PATIENCE, announced).await.expect("every announcement ends").expect("announces");
+            timeout(TIMEOUT, announced).await.expect("every announcement ends").expect("announces");
         }
         for &file in order {
             sleep(WORK).await;
             let read = Box::pin(client.read_file(format!("/data/{file:06}")));
-            let bytes = timeout(PATIENCE, read).await.expect("every read ends").expect("reads");
+            let bytes = timeout(TIMEOUT, read).await.expect("every read ends").expect("reads");
             assert!(bytes == self.content(file), "file {file} has other bytes");
             if let Some(group) = client.cache_group_stats() {
                 assert!(group.held_bytes <= group.size_bytes, "{group:?}");
@@ -95,7 +95,7 @@ fn new_directory(cluster: &TestCluster) -> PathBuf {
 }
 
 fn with_cache(cluster: &TestCluster, directory: &Path, cache_bytes: u64) -> ClientBuilder {
-    cluster.client_builder().patience(PATIENCE).cache(Cache::builder(directory).max_bytes(cache_bytes))
+    cluster.client_builder().patience(TIMEOUT).cache(Cache::builder(directory).max_bytes(cache_bytes))
 }
 
 /// The options of a cache node, and its address.

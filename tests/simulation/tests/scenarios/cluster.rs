@@ -23,7 +23,7 @@ use torchfs_simulation::kv::SimulatedKvEngine;
 use torchfs_store::{BACKGROUND_BYTES_PER_SECOND, Capacity, StoreConfig, StoreNode};
 
 /// Maximum simulated time of every wait. An election may need several rounds.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time of a restore. The new cluster takes its first numbers from the wall clock.
 const RESTORE_TIME: Duration = Duration::from_secs(2);
@@ -208,7 +208,7 @@ impl TestCluster {
         loop {
             match MetaClient::connect(self.addrs(), endpoint.clone()).await {
                 Ok(client) => return Arc::new(client),
-                Err(error) => assert!(begin.elapsed() < PATIENCE, "no client can connect: {error}"),
+                Err(error) => assert!(begin.elapsed() < TIMEOUT, "no client can connect: {error}"),
             }
         }
     }
@@ -253,7 +253,7 @@ impl TestCluster {
             {
                 return *leader;
             }
-            assert!(begin.elapsed() < PATIENCE, "no leader: {leaders:?}");
+            assert!(begin.elapsed() < TIMEOUT, "no leader: {leaders:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -266,7 +266,7 @@ impl TestCluster {
             if applied.iter().all(|index| index == &applied[0]) {
                 return;
             }
-            assert!(begin.elapsed() < PATIENCE, "the nodes stay apart: {applied:?}");
+            assert!(begin.elapsed() < TIMEOUT, "the nodes stay apart: {applied:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -276,7 +276,7 @@ impl TestCluster {
 pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let begin = Instant::now();
     while !holds().await {
-        assert!(begin.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(begin.elapsed() < TIMEOUT, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -296,7 +296,7 @@ pub fn content(seed: usize, len: usize) -> Bytes {
 /// Creates a directory in the root.
 pub async fn mkdir(session: &MetaSession, text: &str) {
     let made = session.create(InodeId::ROOT, name(text), directory(), IfExists::Fail);
-    tokio::time::timeout(PATIENCE, made).await.expect("in time").expect("creates");
+    tokio::time::timeout(TIMEOUT, made).await.expect("in time").expect("creates");
 }
 
 /// The names in the root directory.

@@ -1,7 +1,7 @@
 //! Metadata nodes whose data directory was copied, restored from a backup or rolled back. No acknowledged change is
 //! lost.
 
-use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::cluster::{TIMEOUT, TestCluster, mkdir, names};
 use crate::network::{MemoryListener, new_addr};
 use crate::seeded::scenario_with_real_files;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ fn is_admitted(data: &Path) -> bool {
 async fn wait_until_admitted(data: &Path) {
     let begin = Instant::now();
     while !is_admitted(data) {
-        assert!(begin.elapsed() < PATIENCE, "{} never votes", data.display());
+        assert!(begin.elapsed() < TIMEOUT, "{} never votes", data.display());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -69,7 +69,7 @@ async fn wait_until_known(cluster: &TestCluster, node: MetaId, peer: MetaId) {
     let start = own.lines().filter_map(|line| line.strip_prefix("start ")).next_back().expect("a start").to_owned();
     let begin = Instant::now();
     while !node_file(&cluster.data(peer)).contains(&start) {
-        assert!(begin.elapsed() < PATIENCE, "node {peer} never hears of node {node}");
+        assert!(begin.elapsed() < TIMEOUT, "node {peer} never hears of node {node}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -84,7 +84,7 @@ async fn start_copy(cluster: &TestCluster, id: MetaId) -> (MetaNode, MetaConfig)
 }
 
 async fn end(node: &MetaNode) -> Error {
-    timeout(PATIENCE, node.wait()).await.expect("ends").expect_err("by an error")
+    timeout(TIMEOUT, node.wait()).await.expect("ends").expect_err("by an error")
 }
 
 /// Returns the leader and the two other nodes.

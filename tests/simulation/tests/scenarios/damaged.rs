@@ -1,6 +1,6 @@
 //! Metadata nodes whose disks have lost a sector. No acknowledged change is lost.
 
-use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::cluster::{TIMEOUT, TestCluster, mkdir, names};
 use crate::seeded::scenario_with_real_files;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -43,7 +43,7 @@ fn damage(cluster: &TestCluster, id: MetaId) -> Option<String> {
 async fn wait_until_restored(cluster: &TestCluster, id: MetaId) {
     let begin = Instant::now();
     while damage(cluster, id).is_some() || cluster.data(id).join("damaged").exists() {
-        assert!(begin.elapsed() < PATIENCE, "node {id} does not recover");
+        assert!(begin.elapsed() < TIMEOUT, "node {id} does not recover");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -84,7 +84,7 @@ async fn survives(lose: impl Fn(&Path), expected: Option<&str>) {
     wait_until_restored(&cluster, damaged).await;
     cluster.settle().await;
     cluster.kill(leader);
-    assert_eq!(timeout(PATIENCE, count(&cluster)).await.expect("two nodes work"), DIRECTORIES);
+    assert_eq!(timeout(TIMEOUT, count(&cluster)).await.expect("two nodes work"), DIRECTORIES);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn an_operator_who_accepts_damage_does_not_lose_what_another_damaged_log_has() {
         let expected = format!("start node {better} with --accept-damage");
         while !cluster.nodes[&stale].consensus().advice().is_some_and(|advice| advice.contains(&expected)) {
             let advice = || cluster.nodes.values().map(|node| node.consensus().advice()).collect::<Vec<_>>();
-            assert!(begin.elapsed() < PATIENCE, "the log does not say what to do: {:?}", advice());
+            assert!(begin.elapsed() < TIMEOUT, "the log does not say what to do: {:?}", advice());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         cluster.stop(worse).await;

@@ -1,6 +1,6 @@
 //! Three metadata nodes in one process: elections, restarts, redirects and replicas.
 
-use crate::cluster::{PATIENCE, TestCluster, directory, keep_no_versions, mkdir, name, names};
+use crate::cluster::{TIMEOUT, TestCluster, directory, keep_no_versions, mkdir, name, names};
 use crate::seeded::scenario;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ async fn equal_replicas(cluster: &TestCluster) -> Vec<KeyValue> {
         if dumps.iter().all(|other| other == &dumps[0]) {
             return dumps.swap_remove(0);
         }
-        assert!(begin.elapsed() < PATIENCE, "replicas differ");
+        assert!(begin.elapsed() < TIMEOUT, "replicas differ");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -251,7 +251,7 @@ fn clients_that_fell_silent_are_forgotten_however_many_there_are() {
         };
         let begin = Instant::now();
         while known() > 10 {
-            assert!(begin.elapsed() < PATIENCE, "{} clients are still known", known());
+            assert!(begin.elapsed() < TIMEOUT, "{} clients are still known", known());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
@@ -288,7 +288,7 @@ fn replicas_are_equal_byte_by_byte_also_one_restored_by_snapshot() {
         random_work(&session, 400).await;
         let begin = Instant::now();
         while cluster.nodes[&cluster.leader().await].consensus().purged().is_none_or(|index| index < 200) {
-            assert!(begin.elapsed() < PATIENCE, "the log is never purged");
+            assert!(begin.elapsed() < TIMEOUT, "the log is never purged");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.restart(lagging).await;
@@ -402,7 +402,7 @@ fn a_watcher_misses_nothing_when_the_leader_changes() {
         for directory in &directories[10..] {
             mkdir(&session, directory).await;
         }
-        let watching = tokio::time::timeout(PATIENCE, changes_until(&watcher, seen, &directories[19]));
+        let watching = tokio::time::timeout(TIMEOUT, changes_until(&watcher, seen, &directories[19]));
         assert_eq!(watching.await.expect("it goes on").0, directories[10..]);
     });
 }
@@ -434,14 +434,14 @@ fn every_node_knows_what_its_peers_report() {
         for node in cluster.nodes.values() {
             let mut reports = node.consensus().reports().peers();
             while reports.values().filter(|peer| peer.report.is_ok()).count() < 2 {
-                assert!(begin.elapsed() < PATIENCE, "{reports:?}");
+                assert!(begin.elapsed() < TIMEOUT, "{reports:?}");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 reports = node.consensus().reports().peers();
             }
             for peer in reports.into_values() {
                 let report = peer.report.expect("a report");
                 assert!(report.disk.capacity_bytes >= report.disk.available_bytes && report.disk.available_bytes > 0);
-                assert!(Timestamp::from(std::time::SystemTime::now()).since(report.clock) < PATIENCE);
+                assert!(Timestamp::from(std::time::SystemTime::now()).since(report.clock) < TIMEOUT);
             }
         }
     });
@@ -471,7 +471,7 @@ fn silent_clients_are_forgotten_sooner_when_their_answers_take_much_room() {
         }
         let begin = Instant::now();
         while answers(&much) >= 50 {
-            assert!(begin.elapsed() < PATIENCE, "{} answers are still kept", answers(&much));
+            assert!(begin.elapsed() < TIMEOUT, "{} answers are still kept", answers(&much));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert!(answers(&little) >= 50, "a client may retry for an hour");
@@ -500,7 +500,7 @@ fn a_metadata_node_put_back_to_an_older_release_takes_no_part_until_it_is_upgrad
             status.metas.into_iter().find(|meta| meta.id == old).expect("is a member").state
         };
         while state().await != "outdated" {
-            assert!(begin.elapsed() < PATIENCE, "the old release is not noticed: {}", state().await);
+            assert!(begin.elapsed() < TIMEOUT, "the old release is not noticed: {}", state().await);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let applied = cluster.nodes[&old].consensus().applied();
@@ -534,7 +534,7 @@ fn a_new_cluster_has_the_format_level_of_its_oldest_node_from_the_start() {
                 node.state().format_level()
             };
             let levels = futures::future::join_all(cluster.nodes.values().map(level_at_founding));
-            assert_eq!(tokio::time::timeout(PATIENCE, levels).await.expect("is founded"), [format_level; 3]);
+            assert_eq!(tokio::time::timeout(TIMEOUT, levels).await.expect("is founded"), [format_level; 3]);
             mkdir(&cluster.session().await, "first").await;
             cluster.stop_all().await;
         }
@@ -563,7 +563,7 @@ fn a_rolling_upgrade_changes_the_format_level_when_every_node_has_the_new_releas
             let reports = |node: &torchfs_meta::MetaNode| node.consensus().reports().peers().remove(&id);
             let is_known = |node| reports(node).is_none_or(|last| last.report.is_ok_and(|last| last.format_level > 13));
             while !cluster.nodes.values().all(is_known) {
-                assert!(begin.elapsed() < PATIENCE, "the new release is not reported");
+                assert!(begin.elapsed() < TIMEOUT, "the new release is not reported");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             equal_replicas(&cluster).await;
@@ -589,7 +589,7 @@ async fn register(session: &MetaSession, number: u128) -> NodeId {
 async fn wait_until_down(session: &MetaSession, nodes: usize) {
     let begin = Instant::now();
     while session.map().await.expect("map").nodes.iter().filter(|node| node.state == NodeState::Down).count() < nodes {
-        assert!(begin.elapsed() < PATIENCE, "silent nodes are not down");
+        assert!(begin.elapsed() < TIMEOUT, "silent nodes are not down");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -648,7 +648,7 @@ fn a_node_can_be_removed_that_only_deleted_files_need() {
         session.unlink(parent, name("a")).await.expect("deletes");
         let begin = Instant::now();
         while let Err(error) = session.remove_node(NodeId(1)).await {
-            assert!(error.kind() == ErrorKind::Conflict && begin.elapsed() < PATIENCE, "{error}");
+            assert!(error.kind() == ErrorKind::Conflict && begin.elapsed() < TIMEOUT, "{error}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let nodes = session.map().await.expect("map").nodes;

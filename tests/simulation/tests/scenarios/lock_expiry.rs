@@ -1,6 +1,6 @@
 //! Locks expire when metadata no longer hears from their client. A short timeout stands for thirty seconds.
 
-use crate::cluster::{PATIENCE, TestCluster, until};
+use crate::cluster::{TIMEOUT, TestCluster, until};
 use crate::seeded::scenario;
 use std::time::Duration;
 use torchfs_core::layout::Profile;
@@ -77,7 +77,7 @@ fn a_program_that_has_lost_its_lock_commits_nothing_until_it_has_closed_the_file
         holder.write_at(0, "late".into()).await.expect("writes");
         silent.namespace().leave().await;
         let waiter = other.open("/f").await.expect("opens");
-        tokio::time::timeout(PATIENCE, waiter.lock(LockMode::Exclusive)).await.expect("in time").expect("locks");
+        tokio::time::timeout(TIMEOUT, waiter.lock(LockMode::Exclusive)).await.expect("in time").expect("locks");
 
         assert_eq!(holder.unlock().await.expect_err("it is lost").kind(), ErrorKind::LockLost);
         assert_eq!(holder.close().await.expect_err("it is still open").kind(), ErrorKind::LockLost);

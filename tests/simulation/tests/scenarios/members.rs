@@ -1,6 +1,6 @@
 //! Metadata nodes that are added, removed and replaced while clients work, and clusters that start from a backup.
 
-use crate::cluster::{PATIENCE, TestCluster, mkdir, name, names};
+use crate::cluster::{TIMEOUT, TestCluster, mkdir, name, names};
 use crate::network::{MemoryListener, new_addr};
 use crate::seeded::scenario;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ async fn request(session: &MetaSession, request: MembersRequest) -> Result<Membe
             Err(error)
                 if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Unavailable | ErrorKind::Timeout) =>
             {
-                assert!(begin.elapsed() < PATIENCE, "{error}");
+                assert!(begin.elapsed() < TIMEOUT, "{error}");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             answer => return answer,
@@ -44,7 +44,7 @@ async fn wait_for(what: &str, session: &MetaSession, is_reached: impl Fn(&[MetaM
         if is_reached(&members) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "{what}: {members:?}");
+        assert!(begin.elapsed() < TIMEOUT, "{what}: {members:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -74,7 +74,7 @@ async fn add(cluster: &mut TestCluster, session: &MetaSession) -> MetaId {
     let change = |node: &MetaNode| node.consensus().members().index;
     let last = || cluster.nodes.values().map(change).max().flatten();
     while !cluster.nodes.values().all(|node| change(node) == last() && node.consensus().applied() >= last()) {
-        assert!(begin.elapsed() < PATIENCE, "the nodes do not agree on the members");
+        assert!(begin.elapsed() < TIMEOUT, "the nodes do not agree on the members");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     id
@@ -126,12 +126,12 @@ fn a_dead_node_is_replaced_while_clients_write() {
             wait_for("it is back", &session, |members| members.iter().all(|one| one.status.state != "down")).await;
         }
         is_over.store(true, Ordering::Relaxed);
-        let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
+        let written = timeout(TIMEOUT, writer).await.expect("in time").expect("writes");
         assert_eq!(names(&session).await.len() as u64, written + 2, "{:?}", then.elapsed());
 
         cluster.restart(dead).await;
         let ended =
-            timeout(PATIENCE, cluster.nodes[&dead].wait()).await.expect("it notices").expect_err("it is removed");
+            timeout(TIMEOUT, cluster.nodes[&dead].wait()).await.expect("it notices").expect_err("it is removed");
         assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
         cluster.nodes.remove(&dead);
         cluster.peers = now;
@@ -151,7 +151,7 @@ fn the_leader_can_be_removed_and_stops() {
         assert_eq!(request(&session, MembersRequest::Remove(leader)).await, Ok(MembersReply::Done));
         mkdir(&session, "after").await;
         let ended =
-            timeout(PATIENCE, cluster.nodes[&leader].wait()).await.expect("it notices").expect_err("it is removed");
+            timeout(TIMEOUT, cluster.nodes[&leader].wait()).await.expect("it notices").expect_err("it is removed");
         assert!(ended.to_string().contains("was removed from its cluster"), "{ended}");
         let (members, _) = list(&session).await;
         assert!(members.len() == 2 && members.iter().all(|member| member.status.id != leader), "{members:?}");
@@ -174,14 +174,14 @@ fn a_leader_that_stops_alone_hands_over_first() {
             if let Some(next) = cluster.nodes[&leader].leader().filter(|next| *next != leader) {
                 break next;
             }
-            assert!(begin.elapsed() < PATIENCE, "the leader does not hand over");
+            assert!(begin.elapsed() < TIMEOUT, "the leader does not hand over");
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         assert!(cluster.nodes[&next].consensus().term() > term);
         cluster.stop(leader).await;
         mkdir(&session, "after").await;
         is_over.store(true, Ordering::Relaxed);
-        let written = timeout(PATIENCE, writer).await.expect("in time").expect("writes");
+        let written = timeout(TIMEOUT, writer).await.expect("in time").expect("writes");
         assert_eq!(names(&session).await.len() as u64, written + 1);
     });
 }
@@ -244,9 +244,9 @@ fn a_new_cluster_starts_from_a_backup() {
         let new = session.lookup(InodeId::ROOT, name("new")).await.expect("exists");
         assert!(new.ino > lost.ino, "{} was used for a lost directory", new.ino);
         let reply = beat(&session, node).await.expect("is known");
-        assert!(reply.delete.is_empty() && reply.horizon == StripeId(0), "nothing may be deleted");
+        assert!(reply.delete.is_empty() && reply.low_watermark == StripeId(0), "nothing may be deleted");
         assert_eq!(request(&session, MembersRequest::ConfirmRestore).await, Ok(MembersReply::Done));
-        assert!(beat(&session, node).await.expect("is known").horizon > StripeId(0));
+        assert!(beat(&session, node).await.expect("is known").low_watermark > StripeId(0));
         assert_eq!(list(&session).await.1, None);
 
         assert_eq!(add(&mut cluster, &session).await, MetaId(104), "the lost cluster may have added nodes");

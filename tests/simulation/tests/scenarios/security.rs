@@ -1,7 +1,7 @@
 //! Metadata nodes with certificates: the first start, tokens, revocation, and the upgrade of a cluster without
 //! certificates.
 
-use crate::cluster::{PATIENCE, TestCluster, mkdir, names, until};
+use crate::cluster::{TIMEOUT, TestCluster, mkdir, names, until};
 use crate::seeded::scenario;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ async fn ask(cluster: &TestCluster, request: JoinRequest, peer: Peer) -> Result<
                 Err(MetaFault::NotLeader(_)) => {}
             }
         }
-        assert!(begin.elapsed() < PATIENCE, "no node leads");
+        assert!(begin.elapsed() < TIMEOUT, "no node leads");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

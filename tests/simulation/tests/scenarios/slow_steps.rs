@@ -1,7 +1,7 @@
 //! A store that waits for its compaction, or followers that wait for their disks, make a step of a snapshot late. The
 //! build goes on from there.
 
-use crate::cluster::{PATIENCE, TestCluster, directory, mkdir, name};
+use crate::cluster::{TIMEOUT, TestCluster, directory, mkdir, name};
 use crate::network::cut_off;
 use crate::seeded::scenario;
 use std::time::Duration;
@@ -69,14 +69,12 @@ fn followers_that_answer_late_do_not_restart_the_build() {
         let cluster = TestCluster::start(3, MetaSettings::default()).await;
         let (session, number) = (cluster.session().await, begin_snapshot(&cluster).await);
         let leader = &cluster.nodes[&cluster.leader().await];
-        let (mut before, end) = (0, Instant::now() + PATIENCE);
+        let (mut before, end) = (0, Instant::now() + TIMEOUT);
         while let Some(files) = copied_files(leader, number, before) {
             if before == 0 && files > 0 {
                 // Neither follower can be elected: one stays away, and the other lacks the leader's last entry.
                 let followers = cluster.nodes.values().filter(|node| node.id() != leader.id());
-                followers
-                    .zip([2 * META_ATTEMPT_DEADLINE, PATIENCE])
-                    .for_each(|(node, time)| cut_off(node.addr(), time));
+                followers.zip([2 * META_ATTEMPT_DEADLINE, TIMEOUT]).for_each(|(node, time)| cut_off(node.addr(), time));
                 let session = session.clone();
                 tokio::spawn(async move { mkdir(&session, "last").await });
             }

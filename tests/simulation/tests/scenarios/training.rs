@@ -1,7 +1,7 @@
 //! Epochs of training with a cache that holds a quarter of the files. Files are cached before they are opened, with the
 //! fewest possible storage requests and no metadata requests. Only messages and the work on a file take time.
 
-use crate::cluster::{PATIENCE, TestCluster, content};
+use crate::cluster::{TIMEOUT, TestCluster, content};
 use crate::seeded::scenario_with_real_files;
 use futures::TryStreamExt;
 use rand::SeedableRng;
@@ -134,7 +134,7 @@ impl Trainer<'_> {
         }
         for &file in order {
             sleep(WORK).await;
-            timeout(PATIENCE, self.read(file as usize)).await.expect("every read ends");
+            timeout(TIMEOUT, self.read(file as usize)).await.expect("every read ends");
         }
         let last = self.client.epochs().expect("a cache").pop().expect("the epoch is counted");
         assert_eq!((last.epoch, last.opens), (epoch, last.hits + last.late + last.misses));

@@ -1,6 +1,6 @@
 //! Metadata nodes whose data directory was wiped. They do not vote before they have caught up.
 
-use crate::cluster::{PATIENCE, TestCluster, mkdir, names};
+use crate::cluster::{TIMEOUT, TestCluster, mkdir, names};
 use crate::network::new_addr;
 use crate::seeded::scenario;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ fn is_admitted(cluster: &TestCluster, id: MetaId) -> bool {
 async fn wait_until_admitted(cluster: &TestCluster, id: MetaId) {
     let begin = Instant::now();
     while !is_admitted(cluster, id) {
-        assert!(begin.elapsed() < PATIENCE, "node {id} never votes");
+        assert!(begin.elapsed() < TIMEOUT, "node {id} never votes");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -96,7 +96,7 @@ fn a_wiped_node_catches_up_and_then_counts_again() {
             // With another node stopped, the cluster works only if the wiped node votes.
             let away = *cluster.peers.keys().rfind(|id| **id != wiped).expect("another");
             cluster.kill(away);
-            timeout(PATIENCE, mkdir(&session, &format!("after-{round}"))).await.expect("two of three work");
+            timeout(TIMEOUT, mkdir(&session, &format!("after-{round}"))).await.expect("two of three work");
             assert_eq!(count(&session).await, 81 * (round as usize + 1));
             cluster.restart(away).await;
         }
@@ -112,7 +112,7 @@ async fn states(session: &MetaSession) -> BTreeMap<MetaId, String> {
 async fn wait_for_state(session: &MetaSession, id: MetaId, state: &str) {
     let begin = Instant::now();
     while states(session).await[&id] != state {
-        assert!(begin.elapsed() < PATIENCE, "node {id} is never {state}: {:?}", states(session).await);
+        assert!(begin.elapsed() < TIMEOUT, "node {id} is never {state}: {:?}", states(session).await);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -168,7 +168,7 @@ fn a_node_is_replaced_by_one_at_another_address() {
         let status = session.status().await.expect("status");
         assert!(status.metas.iter().any(|meta| meta.id == replaced && meta.addr == free));
         cluster.kill(leader);
-        timeout(PATIENCE, mkdir(&session, "after")).await.expect("two of three work");
+        timeout(TIMEOUT, mkdir(&session, "after")).await.expect("two of three work");
         assert_eq!(count(&session).await, 2);
     });
 }
@@ -218,7 +218,7 @@ fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_so() {
         while !cluster.nodes.values().all(|node| node.consensus().advice().is_some_and(|text| text.contains(&expected)))
         {
             let advice = || cluster.nodes.values().map(|node| node.consensus().advice()).collect::<Vec<_>>();
-            assert!(begin.elapsed() < PATIENCE, "not every node says what to do: {:?}", advice());
+            assert!(begin.elapsed() < TIMEOUT, "not every node says what to do: {:?}", advice());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         cluster.stop(one).await;
@@ -264,7 +264,7 @@ fn a_running_mount_keeps_empty_directories_from_becoming_another_cluster() {
             std::fs::rename(disk, cluster.data(id)).expect("mounts");
             cluster.restart(id).await;
         }
-        assert_eq!(timeout(PATIENCE, listing).await.expect("in time").expect("lists"), 1);
+        assert_eq!(timeout(TIMEOUT, listing).await.expect("in time").expect("lists"), 1);
     });
 }
 

@@ -24,17 +24,17 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_millis(10);
 const RESTORE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Connects to an agent, and starts it first if necessary. Without options, it takes them from the environment.
-/// `patience` is its time for a slow cluster.
+/// `retry_timeout` is its time for a slow cluster.
 pub async fn ensure_running(
     global: &GlobalArgs,
     files: &AgentFiles,
     options: Option<&AgentOptions>,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> CommandResult<RunningAgent> {
     if let Some(agent) = RunningAgent::at(files).await? {
         return Ok(agent);
     }
-    let deadline = START_DEADLINE.saturating_add(patience);
+    let deadline = START_DEADLINE.saturating_add(retry_timeout);
     let _starting = files.lock_starting(deadline).await?;
     // All ranks of a job take the lock in turn, so they must not each search the processes.
     if let Some(agent) = RunningAgent::at(files).await? {

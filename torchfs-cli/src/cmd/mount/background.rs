@@ -114,11 +114,11 @@ fn spawn(
     command.args(args.memory().map(|size| format!("--memory={size}")));
     command.args(args.group().flags());
     command.args(args.read_buffer_bytes().map(|bytes| format!("-oread_buffers={bytes}")));
-    let (patience, unmount_patience) = (args.patience(), args.unmount_patience().as_secs());
-    if patience < Duration::MAX {
-        command.arg(format!("-osoft,timeo={}", patience.as_secs()));
+    let (retry_timeout, unmount_timeout) = (args.retry_timeout(), args.unmount_timeout().as_secs());
+    if retry_timeout < Duration::MAX {
+        command.arg(format!("-osoft,timeo={}", retry_timeout.as_secs()));
     }
-    command.arg(format!("-oumount_timeo={unmount_patience},restarts={}", args.restarts_max()));
+    command.arg(format!("-oumount_timeo={unmount_timeout},restarts={}", args.restarts_max()));
     if let Some(allow) = args.allow_other() {
         command.arg(if allow { "-oallow_other" } else { "-onoallow_other" });
     }

@@ -1,7 +1,7 @@
 //! `torchfs mount-keeper`: holds the descriptors of a mount in a container of its own, and starts nothing. A kill for
 //! memory takes all processes of a container, so the keeper in the other one leaves copies here.
 
-use super::link::{Heritage, Link, LinkListener, Message, NamedDescriptors, at_path, receive_if_linked};
+use super::link::{HandoverState, Link, LinkListener, Message, NamedDescriptors, at_path, receive_if_linked};
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
 use std::path::{Path, PathBuf};
@@ -23,16 +23,16 @@ pub async fn run(socket: &Path, stop: &mut StopSignals) -> CommandResult {
     // The socket of a killed holder.
     let _ = std::fs::remove_file(socket);
     let listener = at_path(socket, LinkListener::bind).io(|| format!("listen on {}", socket.display()))?;
-    let (mut heritage, mut descriptors) = (Heritage::default(), NamedDescriptors::new());
+    let (mut handover, mut descriptors) = (HandoverState::default(), NamedDescriptors::new());
     let (mut keeper, mut alone_since, mut absence_max) = (None::<Link>, Instant::now(), ABSENCE_MAX);
     loop {
-        let is_holding = heritage.setup.is_some();
+        let is_holding = handover.setup.is_some();
         tokio::select! {
             biased;
             received = receive_if_linked(keeper.as_ref()) => match received {
-                Some((Message::Hold { heritage: new }, held)) => {
-                    (heritage, descriptors) = (new, held);
-                    if !is_holding && heritage.setup.is_some() {
+                Some((Message::Hold { handover: new }, held)) => {
+                    (handover, descriptors) = (new, held);
+                    if !is_holding && handover.setup.is_some() {
                         announce!("holding");
                     }
                 }
@@ -42,7 +42,7 @@ pub async fn run(socket: &Path, stop: &mut StopSignals) -> CommandResult {
             },
             // One keeper at a time.
             Ok(link) = listener.accept(), if keeper.is_none() => {
-                let hold = Message::Hold { heritage: heritage.clone() };
+                let hold = Message::Hold { handover: handover.clone() };
                 keeper = Some(link).filter(|link| link.is_trusted() && link.send_with(&hold, &descriptors).is_ok());
             }
             () = stop.next() => match is_holding {
@@ -66,13 +66,13 @@ pub struct HolderLink {
 
 impl HolderLink {
     /// Also returns what the holder has of an earlier keeper.
-    pub async fn connect(socket: &Path) -> CommandResult<(HolderLink, Heritage, NamedDescriptors)> {
+    pub async fn connect(socket: &Path) -> CommandResult<(HolderLink, HandoverState, NamedDescriptors)> {
         let connect = async {
             loop {
                 if let Ok(link) = at_path(socket, Link::connect)
-                    && let Some((Message::Hold { heritage }, descriptors)) = link.receive().await
+                    && let Some((Message::Hold { handover }, descriptors)) = link.receive().await
                 {
-                    return (HolderLink { socket: socket.to_owned(), link: Some(link) }, heritage, descriptors);
+                    return (HolderLink { socket: socket.to_owned(), link: Some(link) }, handover, descriptors);
                 }
                 sleep(CONNECT_INTERVAL).await;
             }
@@ -83,8 +83,8 @@ impl HolderLink {
         })
     }
 
-    pub fn deposit(&self, heritage: &Heritage, descriptors: &NamedDescriptors) {
-        let hold = Message::Hold { heritage: heritage.clone() };
+    pub fn deposit(&self, handover: &HandoverState, descriptors: &NamedDescriptors) {
+        let hold = Message::Hold { handover: handover.clone() };
         if let Some(Err(error)) = self.link.as_ref().map(|link| link.send_with(&hold, descriptors)) {
             tracing::warn!("the mount may not survive the end of its container: {error}");
         }

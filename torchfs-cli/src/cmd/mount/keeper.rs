@@ -5,7 +5,7 @@
 
 use super::background::reopen_log;
 use super::holder::HolderLink;
-use super::link::{Heritage, Link, Message, NamedDescriptors, receive_if_linked};
+use super::link::{HandoverState, Link, Message, NamedDescriptors, receive_if_linked};
 use super::server_process::{ServerCommand, ServerEnd, ServerProcess, own_program};
 use super::upgrade::UpgradeSocket;
 use crate::args::{MountArgs, own_words};
@@ -35,7 +35,7 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(1);
 struct Keeper {
     command: ServerCommand,
     program: OwnedFd,
-    heritage: Heritage,
+    handover: HandoverState,
     descriptors: NamedDescriptors,
     holder: Option<HolderLink>,
     /// Where commands ask for an upgrade. `None` if it could not be made.
@@ -79,7 +79,7 @@ pub async fn run(args: &MountArgs, stop: &mut StopSignals) -> CommandResult {
     if let Some(socket) = &args.keeper {
         let Some(linked) = stop.before(HolderLink::connect(socket)).await else { return Ok(()) };
         let holder;
-        (holder, keeper.heritage, keeper.descriptors) = linked?;
+        (holder, keeper.handover, keeper.descriptors) = linked?;
         keeper.holder = Some(holder);
         if keeper.is_holding() {
             keeper.note_restart("container", "has ended with its container");
@@ -138,7 +138,7 @@ impl Keeper {
         Ok(Keeper {
             command: ServerCommand { words: own_words(), variables: absolute_paths().collect() },
             program: own_program()?,
-            heritage: Heritage::default(),
+            handover: HandoverState::default(),
             descriptors: NamedDescriptors::new(),
             holder: None,
             socket: socket.ok(),
@@ -151,7 +151,7 @@ impl Keeper {
     }
 
     fn is_holding(&self) -> bool {
-        self.heritage.setup.is_some()
+        self.handover.setup.is_some()
     }
 
     fn is_on_trial(&self) -> bool {
@@ -163,7 +163,7 @@ impl Keeper {
             reopen_log(dir);
         }
         tracing::warn!("the server of the mount {what}: programs wait for the next one");
-        let restarts = &mut self.heritage.restarts;
+        let restarts = &mut self.handover.restarts;
         restarts.count += 1;
         *restarts.causes.entry(cause.to_owned()).or_default() += 1;
         restarts.last = Some(format!("the server {what}"));
@@ -171,12 +171,12 @@ impl Keeper {
     }
 
     fn deposit(&self) {
-        self.holder.iter().for_each(|holder| holder.deposit(&self.heritage, &self.descriptors));
+        self.holder.iter().for_each(|holder| holder.deposit(&self.handover, &self.descriptors));
     }
 
     /// Without a server, programs then get ENOTCONN.
     fn release(&mut self) {
-        (self.heritage.setup, self.descriptors) = (None, NamedDescriptors::new());
+        (self.handover.setup, self.descriptors) = (None, NamedDescriptors::new());
         self.holder.take().into_iter().for_each(HolderLink::release);
         self.fail_upgrade(CommandError::new(Exit::Failed, "the mount has ended"));
         self.end_rollback("the mount has ended: see its log");
@@ -192,7 +192,7 @@ impl Keeper {
         let program = self.upgrade.as_ref().map_or(&self.program, |upgrade| &upgrade.program);
         let (mut server, link) = ServerProcess::spawn(program, &self.command)?;
         let address = self.socket.as_ref().map(|socket| socket.path.display().to_string()).unwrap_or_default();
-        let start = Message::Start { heritage: self.heritage.clone(), address, is_lingering };
+        let start = Message::Start { handover: self.handover.clone(), address, is_lingering };
         if link.send_with(&start, &self.descriptors).is_err() {
             server.kill();
         }
@@ -244,8 +244,8 @@ impl Keeper {
         }
         match message {
             Message::Started { proc_id } => server.proc_id = proc_id,
-            Message::Hold { heritage } => {
-                (self.heritage.setup, self.descriptors) = (heritage.setup, descriptors);
+            Message::Hold { handover } => {
+                (self.handover.setup, self.descriptors) = (handover.setup, descriptors);
                 self.deposit();
                 // The working directory would keep its file system busy.
                 if self.is_background

@@ -3,7 +3,7 @@
 //! The rule: a server that the next one must replace ends without unwinding. A dropped reply would send EIO, and a
 //! dropped session would unmount.
 
-use super::link::{Heritage, Link, Message, NamedDescriptors};
+use super::link::{HandoverState, Link, Message, NamedDescriptors};
 use super::server_process::KEEPER_VARIABLE;
 use crate::exit::{CommandError, CommandResult, Exit};
 use crate::signal::StopSignals;
@@ -76,7 +76,7 @@ impl KeeperLink {
         let socket = unsafe { OwnedFd::from_raw_fd(descriptor) };
         fcntl_setfd(&socket, FdFlags::CLOEXEC).io(|| "follow the keeper")?;
         let link = Arc::new(Link::new(socket).io(|| "follow the keeper")?);
-        let Some((Message::Start { heritage, address, is_lingering }, descriptors)) = link.receive().await else {
+        let Some((Message::Start { handover, address, is_lingering }, descriptors)) = link.receive().await else {
             return Err(gone());
         };
         // The keeper starts its program by the number of a descriptor. `torchfs umount` and pkill(1) need the name.
@@ -86,15 +86,15 @@ impl KeeperLink {
         abort_if_main_thread_panics();
         let (sender, messages) = mpsc::channel(MESSAGES_MAX);
         let _reader = AbortOnDropHandle::new(tokio::spawn(read(link.clone(), stop.relay(), sender)));
-        let Heritage { setup, restarts } = heritage;
+        let HandoverState { setup, restarts } = handover;
         let keeper = KeeperLink { pid: parent_id(), address, restarts, link, messages: messages.into(), _reader };
         Ok((keeper, setup.map(|setup| Inheritance { setup, descriptors, is_lingering })))
     }
 
     /// Gives the keeper what the next server needs.
     pub fn hold(&self, setup: serde_json::Value, descriptors: &NamedDescriptors) -> std::io::Result<()> {
-        let heritage = Heritage { setup: Some(setup), ..Heritage::default() };
-        self.link.send_with(&Message::Hold { heritage }, descriptors)
+        let handover = HandoverState { setup: Some(setup), ..HandoverState::default() };
+        self.link.send_with(&Message::Hold { handover }, descriptors)
     }
 
     /// Reports that the mount answers, and prepares upgrades.

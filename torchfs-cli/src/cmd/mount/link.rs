@@ -29,7 +29,7 @@ pub type NamedDescriptors = BTreeMap<String, OwnedFd>;
 /// What outlives a server, besides descriptors.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Heritage {
+pub struct HandoverState {
     /// Only servers understand it. `None` until the file system is mounted.
     pub setup: Option<serde_json::Value>,
     pub restarts: RestartStats,
@@ -39,11 +39,19 @@ pub struct Heritage {
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Message {
     /// Keeper to server, first, with the descriptors. `is_lingering`: the last server still has its ports.
-    Start { heritage: Heritage, address: String, is_lingering: bool },
+    Start {
+        #[serde(rename = "heritage")]
+        handover: HandoverState,
+        address: String,
+        is_lingering: bool,
+    },
     /// Server to keeper: its number in /proc.
     Started { proc_id: Option<u32> },
     /// To a keeper or a holder, and from a holder: replaces all that it has by this and the descriptors.
-    Hold { heritage: Heritage },
+    Hold {
+        #[serde(rename = "heritage")]
+        handover: HandoverState,
+    },
     /// Server to keeper: it answers requests.
     Serving,
     /// Keeper to server: a signal.
@@ -188,7 +196,7 @@ mod tests {
         file.set_len(7).expect("grows");
         let other = tempfile::tempfile().expect("a file");
         let descriptors = NamedDescriptors::from([("b".to_owned(), file.into()), ("a".to_owned(), other.into())]);
-        server.send_with(&Message::Hold { heritage: Heritage::default() }, &descriptors).expect("sends");
+        server.send_with(&Message::Hold { handover: HandoverState::default() }, &descriptors).expect("sends");
         drop(server);
         assert!(matches!(keeper.receive().await, Some((Message::Unknown, _))));
         let Some((Message::Hold { .. }, received)) = keeper.receive().await else { panic!("the second message") };

@@ -31,7 +31,7 @@ use torchfs_protocol::metrics::MOUNT_RESTARTS;
 use torchfs_protocol::rpc::PeerKind;
 
 /// After this time without an answer of the cluster, the file system is mounted without it.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The names of descriptors at the keeper.
 const JOURNAL: &str = "journal";
@@ -102,7 +102,7 @@ pub async fn first(global: &GlobalArgs, args: &MountArgs, keeper: Option<&Keeper
         client = client.identity(journal.identity()).mark_mirror(journal);
     }
     let mut connecting = client.connect().boxed();
-    let connecting: Connecting = match tokio::time::timeout(CONNECT_PATIENCE, &mut connecting).await {
+    let connecting: Connecting = match tokio::time::timeout(CONNECT_TIMEOUT, &mut connecting).await {
         Ok(client) => {
             let client = client.map_err(|error| cannot_connect(global, error))?;
             // Only then does access(2) deny writes: the kernel answers it from the mode, and for root not even from that.
@@ -151,7 +151,7 @@ pub fn resume(
         }
         None => CacheLock::take(setup.cache_dir.as_ref()),
     };
-    // Without a lock, the client tries once more, and then sets the disk aside.
+    // Without a lock, the client tries once more, and then disables the disk.
     let lock = lock.ok().map(|lock| note_lock(lock, &mut setup, &mut descriptors)).transpose()?;
     let kept = kept_mount(keeper, journal, args, &setup);
     // With `-o soft`, requests time out meanwhile. The mount stays, because it may have uncommitted writes.
@@ -207,7 +207,7 @@ fn kept_mount(keeper: &KeeperLink, journal: &'static MountJournal, args: &MountA
         keeper_pid: keeper.pid,
         keeper_address: keeper.address.clone(),
         cache_dir: setup.instance_dir.clone().into(),
-        patience: args.patience(),
+        retry_timeout: args.retry_timeout(),
         refusals: watch::Sender::default(),
         abandon: |error| abandon(error, error.kind().is_transient()),
     }
@@ -261,7 +261,7 @@ fn client(
     if let Some(bytes) = args.read_buffer_bytes() {
         client = client.read_buffer_bytes(bytes);
     }
-    client = client.patience(args.patience()).encryption(global.encryption);
+    client = client.patience(args.retry_timeout()).encryption(global.encryption);
     client = filling_as_chosen(client)?.origin_access(args.origin_access());
     if args.is_without_filling() {
         client = client.without_filling();
@@ -287,7 +287,7 @@ fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
         allow_other: args.allow_other().unwrap_or(default.allow_other && args.url().is_none()),
         commit_interval: args.commit_interval().unwrap_or(default.commit_interval),
         local_locks: args.has_local_locks(),
-        unmount_patience: args.unmount_patience(),
+        unmount_timeout: args.unmount_timeout(),
         ..default
     }
 }

@@ -57,7 +57,7 @@ impl GroupPlan {
     ) -> GroupPlan {
         let group_bytes: u64 = pieces.iter().map(WantedPiece::bytes).sum();
         let staying_max = STAYING_MIN + pieces.len() / 4;
-        let widens = shared.disk_keeps_up(group_bytes) && !shared.disk.health.is_set_aside();
+        let widens = shared.disk_keeps_up(group_bytes) && !shared.disk.health.is_disabled();
 
         let (FoundPieces { stored, awaited, missing }, space) = store.look_up(shared, group, pieces);
         let plan = GroupPlan { stored, awaited, fetches: Vec::with_capacity(missing.len()), ..GroupPlan::default() };

@@ -26,7 +26,7 @@ use shared_pieces::SharedPieces;
 use std::any::Any;
 use std::ops::{Deref, Range};
 use std::sync::{Arc, OnceLock, Weak};
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::waits::note_read;
 
 /// The parts of a client that batches, indexes and orders read from.
@@ -38,7 +38,7 @@ pub(super) struct ReadSources {
     pub catalogs: Arc<Catalogs>,
     pub records: Arc<RecordOrders>,
     pub pieces: Arc<SharedPieces>,
-    pub patience: Patience,
+    pub retry_timeout: RetryTimeout,
     /// Whether an announced order makes the client cache metadata.
     pub caches_metadata: bool,
     /// The owner of these parts and of their tasks. Only a [`SourcesGuard`] uses it.

@@ -386,11 +386,11 @@ impl LocatedEntry {
 
     /// Repeats a failed read: compaction may have moved the bytes, or the storage nodes may come back.
     async fn repeat_failed(&self, sources: &ReadSources, read: Result<Vec<Bytes>>) -> Result<Vec<Bytes>> {
-        let patience = &sources.patience;
-        let may_succeed = |error: &Error| error.kind() == ErrorKind::Stale || patience.repeats_after(error);
+        let retry_timeout = &sources.retry_timeout;
+        let may_succeed = |error: &Error| error.kind() == ErrorKind::Stale || retry_timeout.repeats_after(error);
         let attempt = || async { fetch_uncached(sources, &[self]).await.into_iter().collect::<Result<Vec<_>>>() };
         match read {
-            Err(error) if may_succeed(&error) => Box::pin(patience.repeat(WaitCause::Storage, attempt)).await,
+            Err(error) if may_succeed(&error) => Box::pin(retry_timeout.repeat(WaitCause::Storage, attempt)).await,
             read => read,
         }
         .context(|| self.file.shown())

@@ -39,7 +39,7 @@ impl StripeSender {
         self.sent_bytes += len as u64;
         self.sending.spawn(async move {
             let write = || client.stripes().write_pieces(shape, pieces.clone());
-            let stripe = client.inner.patience.repeat(WaitCause::Storage, write).await?;
+            let stripe = client.inner.retry_timeout.repeat(WaitCause::Storage, write).await?;
             drop(permit);
             Ok(WrittenContent::in_stripes(vec![stripe], offset))
         });

@@ -326,7 +326,7 @@ impl File {
                 let data = gather(self.client.stripes(), &write).await?;
                 self.client.inner.writing.small.write(SmallContent { profile, data, destination: self.ino() }).await
             };
-            let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
+            let stored = self.client.inner.retry_timeout.repeat(WaitCause::Storage, store);
             let SmallWriteLocation { stripe, offset, owner } = waiting_for(WaitCause::Storage, stored).await?;
             extents.add(&stripe, offset, &write);
             return Ok(CommitExtents { owner: Some(owner), ..extents });
@@ -369,7 +369,7 @@ impl File {
             let _permit = self.client.upload_permit(bytes).await;
             store(owner, profile, &chunk).await
         };
-        let stored = self.client.inner.patience.repeat(WaitCause::Storage, store);
+        let stored = self.client.inner.retry_timeout.repeat(WaitCause::Storage, store);
         let stripe = waiting_for(WaitCause::Storage, stored).await?;
         Ok((stripe, chunk))
     }

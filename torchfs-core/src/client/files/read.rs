@@ -64,7 +64,7 @@ impl File {
                     }
                 }
             };
-            let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
+            let bytes = self.client.inner.retry_timeout.repeat(WaitCause::Storage, attempt).await?;
             self.client.stripes().note_used(bytes.len() as u64);
             Ok(bytes)
         })
@@ -88,7 +88,7 @@ impl File {
                 }
             }
         };
-        let bytes = self.client.inner.patience.repeat(WaitCause::Storage, attempt).await?;
+        let bytes = self.client.inner.retry_timeout.repeat(WaitCause::Storage, attempt).await?;
         self.client.stripes().note_used(bytes.len() as u64);
         Ok(bytes)
     }

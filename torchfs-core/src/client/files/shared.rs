@@ -438,7 +438,7 @@ impl OpenFileState {
         }
         if let Some(tail) = &mut self.tail
             && tail.used + len <= tail.block.len()
-            && (tail.block.is_memory() || !staging.health.is_set_aside())
+            && (tail.block.is_memory() || !staging.health.is_disabled())
         {
             tail.used += len;
             return Ok((tail.block.clone(), tail.used - len));

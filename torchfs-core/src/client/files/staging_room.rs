@@ -1,5 +1,5 @@
 //! A writer that finds the staging disk full waits while staged bytes of any file can be sent to the cluster. It fails
-//! only when other data fills the disk. While the disk is set aside, the same holds for the memory.
+//! only when other data fills the disk. While the disk is disabled, the same holds for the memory.
 
 use super::File;
 use super::shared::{BackgroundUploads, SharedFile};

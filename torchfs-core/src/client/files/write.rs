@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use std::sync::{Arc, Weak};
 use torchfs_protocol::blocking::blocking;
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::settings::SHARD_BYTES_MAX;
 use torchfs_protocol::waits::WaitCause;
 
@@ -44,9 +44,9 @@ impl File {
         Ok(())
     }
 
-    /// Whether the staging disk is set aside.
+    /// Whether the staging disk is disabled.
     pub(super) fn stages_in_memory(&self) -> bool {
-        self.client.inner.writing.staging.health.is_set_aside()
+        self.client.inner.writing.staging.health.is_disabled()
     }
 
     async fn stage_piece(&self, offset: u64, piece: Bytes, prefer: PreferredStorage) -> Result<()> {
@@ -141,7 +141,7 @@ impl File {
 struct StripeUpload {
     open: Weak<SharedFile>,
     stripes: StripeIo,
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     profile: Profile,
     upload: u64,
     pieces: Vec<FilePiece>,
@@ -150,7 +150,7 @@ struct StripeUpload {
 impl StripeUpload {
     async fn run(self) {
         let store = || store(&self.stripes, self.profile, &self.pieces);
-        let stored = self.patience.repeat(WaitCause::Storage, store).await;
+        let stored = self.retry_timeout.repeat(WaitCause::Storage, store).await;
         let Some(open) = self.open.upgrade() else { return };
         let mut state = open.state();
         match stored {
@@ -251,10 +251,10 @@ impl crate::client::Client {
         (profile, upload, pieces): (Profile, u64, Vec<FilePiece>),
         permits: impl Send + 'static,
     ) {
-        let (open, stripes, patience) =
-            (Arc::downgrade(file), self.stripes().with_new_owner(), self.inner.patience.clone());
+        let (open, stripes, retry_timeout) =
+            (Arc::downgrade(file), self.stripes().with_new_owner(), self.inner.retry_timeout.clone());
         let from_memory = is_in_memory(&pieces).then(|| state.sequential.uploads.begin());
-        let stripe_upload = StripeUpload { open, stripes, patience, profile, upload, pieces };
+        let stripe_upload = StripeUpload { open, stripes, retry_timeout, profile, upload, pieces };
         while state.tasks.try_join_next().is_some() {}
         state.tasks.spawn(async move {
             stripe_upload.run().await;

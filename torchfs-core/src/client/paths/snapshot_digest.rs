@@ -349,7 +349,7 @@ struct HashedPiece {
 
 async fn read_group(client: Client, group: DigestBatch) -> Result<Vec<HashedPiece>> {
     let attempt = || Box::pin(try_read_group(&client, &group));
-    client.inner.patience.repeat(WaitCause::Storage, attempt).await
+    client.inner.retry_timeout.repeat(WaitCause::Storage, attempt).await
 }
 
 async fn try_read_group(client: &Client, group: &[(Arc<SortedEntry>, Range<u64>)]) -> Result<Vec<HashedPiece>> {

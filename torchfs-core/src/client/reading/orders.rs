@@ -157,7 +157,7 @@ impl Client {
     /// space. [`Client::cache_group_stats`] then has the result.
     ///
     /// # Errors
-    /// - `Unsupported` without a cache, `Io` if its disk is set aside
+    /// - `Unsupported` without a cache, `Io` if its disk is disabled
     /// - `NotFound` if the path does not exist or the order contains no files
     /// - `InvalidInput` if it is neither a file nor a directory
     /// - `TooLarge` for more than [`ENTRIES_MAX`](crate::policy::ENTRIES_MAX) files

@@ -156,7 +156,7 @@ async fn the_settings_of_a_program_win_over_those_of_its_job() {
     let chosen = Client::builder().patience(Duration::from_secs(7)).memory(MemoryBudget::new(2 << 30).unwrap());
     for (builder, seconds, memory_bytes) in [(Client::builder(), 60, 1 << 30), (chosen, 7, 2 << 30)] {
         let client = rig.client_with(builder.for_job(&job, Some(dir.path().into())).unwrap()).await;
-        assert_eq!(client.inner.patience.limit(), Some(Duration::from_secs(seconds)));
+        assert_eq!(client.inner.retry_timeout.limit(), Some(Duration::from_secs(seconds)));
         assert_eq!(client.inner.memory.stats().unwrap().budget_bytes, memory_bytes);
         assert_eq!(client.cache_stats().unwrap().limit_bytes, 4 << 20);
     }

@@ -307,7 +307,7 @@ async fn the_rest_of_a_write_is_recovered_after_its_stripes_were_deleted() {
     while file.open.state().overlay.oldest_stripe().is_none() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    rig.meta.inner.internal(InternalOp::AdvanceHorizon { stripe: StripeId(u64::MAX) }).expect("advances");
+    rig.meta.inner.internal(InternalOp::AdvanceLowWatermark { stripe: StripeId(u64::MAX) }).expect("advances");
     for node in &rig.nodes {
         let shards = node.list(None, 100).await.expect("lists").into_iter().map(|stat| stat.shard).collect();
         node.delete(shards).await.expect("deletes");

@@ -154,7 +154,7 @@ impl Client {
             };
             places.into_iter().collect::<Result<Vec<_>>>()
         };
-        let packing = self.inner.patience.repeat(WaitCause::Storage, write);
+        let packing = self.inner.retry_timeout.repeat(WaitCause::Storage, write);
         // An upload remembers its failure.
         let (places, _) = tokio::join!(packing, join_all(large.into_iter().map(Upload::flush)));
         match places {
@@ -284,7 +284,7 @@ impl Upload {
                 let content =
                     SmallContent { profile: self.profile, data: self.joined_buffer(), destination: parent.ino };
                 let write = || inner.writing.small.write(content.clone());
-                let place = inner.patience.repeat(WaitCause::Storage, write).await.context(|| shown(path))?;
+                let place = inner.retry_timeout.repeat(WaitCause::Storage, write).await.context(|| shown(path))?;
                 self.shared_stripe = Some(place.owner.clone());
                 self.sender.written = place.written(content.data.len());
                 (self.buffered, self.buffered_bytes) = (Vec::new(), 0);

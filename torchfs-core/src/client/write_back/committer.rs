@@ -129,6 +129,6 @@ impl ChangeQueue {
             }
             locations.into_iter().collect()
         };
-        self.patience.repeat(WaitCause::Storage, store).await
+        self.retry_timeout.repeat(WaitCause::Storage, store).await
     }
 }

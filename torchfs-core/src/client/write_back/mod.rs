@@ -64,7 +64,7 @@ use torchfs_protocol::meta::{
     Attr, ChangedObject, DeferredOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaSession, Name, OpReply,
     QueryReply, SessionLayer, WRITE_BACK_INODE, WatchAnswer, WriteBackSetting,
 };
-use torchfs_protocol::patience::Patience;
+use torchfs_protocol::retry_timeout::RetryTimeout;
 use torchfs_protocol::waits::{WaitCause, waiting_for};
 
 /// Obstacles that an operation tries to overcome before it goes to metadata. Waits for room do not count.
@@ -77,7 +77,7 @@ pub(super) struct ChangeQueue {
     /// Below the queue: its requests do not wait for it.
     session: MetaSession,
     stripes: StripeIo,
-    patience: Patience,
+    retry_timeout: RetryTimeout,
     recovery: Option<Arc<RecoveryStore>>,
     staging: Arc<Staging>,
     root: InodeId,
@@ -110,7 +110,7 @@ impl ChangeQueue {
         let queue = Arc::new(ChangeQueue {
             session: client.namespace.below_layer(),
             stripes: client.stripes.clone(),
-            patience: client.patience.clone(),
+            retry_timeout: client.retry_timeout.clone(),
             recovery: client.recovery.clone(),
             staging: client.writing.staging.clone(),
             root: client.root,

@@ -10,7 +10,7 @@
 //! Staging shares its disk with the cache and has priority: when the disk is full, the cache evicts content.
 //! After that, the writer [waits for uploads](crate::client::files::staging_room).
 //!
-//! Each read from the disk is verified. One failure sets the disk aside, and new blocks then stay in memory.
+//! Each read from the disk is verified. One failure disables the disk, and new blocks then stay in memory.
 
 mod checksums;
 
@@ -38,7 +38,7 @@ pub(in crate::client) const FILE_MEMORY_BYTES_MAX: u64 = 1024 * 1024;
 /// The sum of these bytes over all files. Sequential writes use what they leave, and more in large clusters.
 const MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// While the disk is set aside, blocks also get the memory of the cache's writes. Sequential writes cannot take it.
+/// While the disk is disabled, blocks also get the memory of the cache's writes. Sequential writes cannot take it.
 const SPARE_MEMORY_BYTES: u64 = UNWRITTEN_UNITS_MAX as u64 * CHUNK_BYTES;
 
 /// Number of times that the cache is asked to free space before a write fails with `NoSpace`.
@@ -158,7 +158,7 @@ impl Staging {
     }
 
     /// Allocates a block of `len` bytes.
-    /// Fails if the staging file cannot be created. It also fails with `NoSpace` if its disk is set aside and the
+    /// Fails if the staging file cannot be created. It also fails with `NoSpace` if its disk is disabled and the
     /// memory is full.
     pub fn block(self: &Arc<Self>, len: usize, prefer: PreferredStorage) -> Result<Arc<Block>> {
         let place = match (self.health.require_in_use(), prefer) {
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_in_any_order_are_verified_and_damage_sets_the_disk_aside() {
+    fn writes_in_any_order_are_verified_and_damage_disables_the_disk() {
         let dir = tempfile::tempdir().expect("directory");
         let staging = Staging::new(dir.path(), None);
         let content: Vec<u8> = (0..200_000).map(|at| (at % 251) as u8).collect();

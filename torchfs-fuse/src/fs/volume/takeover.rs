@@ -72,24 +72,27 @@ impl Volume {
             refusals.borrow().clone()
         };
         let late = |_| {
-            Error::new(ErrorKind::Timeout, format!("the cluster did not respond within {} s", kept.patience.as_secs()))
+            Error::new(
+                ErrorKind::Timeout,
+                format!("the cluster did not respond within {} s", kept.retry_timeout.as_secs()),
+            )
         };
         tokio::select! {
             biased;
-            connected = timeout(kept.patience, self.client.wait()) => connected.map_err(late),
+            connected = timeout(kept.retry_timeout, self.client.wait()) => connected.map_err(late),
             Some(error) = refusal => Err(error),
         }
     }
 
     /// Call this when the mount has ended. Commits the inherited changes, or lists their files for `torchfs recover` if the
-    /// takeover does not succeed within `patience`.
-    pub async fn commit_inherited(&self, patience: Duration) -> Result<()> {
+    /// takeover does not succeed within `retry_timeout`.
+    pub async fn commit_inherited(&self, retry_timeout: Duration) -> Result<()> {
         let Some(kept) = self.kept.as_ref().filter(|kept| kept.journal.is_inherited()) else { return Ok(()) };
         let (journal, cache_dir) = (kept.journal, kept.cache_dir.clone());
         if self.client.connected().is_some() || journal.logs.inodes().is_empty() {
             return Ok(());
         }
-        if timeout(patience, self.client.wait()).await.is_ok() {
+        if timeout(retry_timeout, self.client.wait()).await.is_ok() {
             // Writes that are not stored are saved for `torchfs recover`.
             drop(self.commit_all().await);
             return Ok(());

@@ -343,7 +343,7 @@ fn internal() -> impl Strategy<Value = InternalOp> {
     prop_oneof![
         3 => (1u32..9, state).prop_map(|(node, state)| InternalOp::SetNodeState { node: NodeId(node), state }),
         1 => (0u32..2).prop_map(|count| InternalOp::ReserveStripes { count }),
-        1 => (0u64..6).prop_map(|stripe| InternalOp::AdvanceHorizon { stripe: StripeId(stripe) }),
+        1 => (0u64..6).prop_map(|stripe| InternalOp::AdvanceLowWatermark { stripe: StripeId(stripe) }),
         1 => shards().prop_map(InternalOp::Deleted),
         1 => shards().prop_map(InternalOp::Damaged),
         2 => shards().prop_map(InternalOp::DropShards),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Maximum time until a change is reported. Only a broken store reaches it.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client that watches, while another one makes changes.
 struct WatchingClient {
@@ -53,7 +53,7 @@ impl WatchingClient {
                 }
             }
         };
-        timeout(PATIENCE, watching).await.expect("is told");
+        timeout(TIMEOUT, watching).await.expect("is told");
         (done.expect("is done"), told)
     }
 }
@@ -153,5 +153,5 @@ pub(super) async fn leases(case: Case) {
             case.directory(ROOT, &format!("own-{number}")).await;
         }
     };
-    timeout(25 * lease.max(PATIENCE / 20), work).await.expect("nobody waits for itself");
+    timeout(25 * lease.max(TIMEOUT / 20), work).await.expect("nobody waits for itself");
 }

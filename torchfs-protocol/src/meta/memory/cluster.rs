@@ -172,7 +172,7 @@ impl NamespaceModel {
         self.deleted(&beat.deleted)?;
         self.mark_bad(&beat.damaged)?;
         let (map, delete) = (MapVersion(self.map_version), self.garbage_on(beat.node));
-        Ok(HeartbeatReply { map, delete, horizon: self.horizon })
+        Ok(HeartbeatReply { map, delete, low_watermark: self.low_watermark })
     }
 
     /// Shards on a node whose stripes have been garbage for the grace period.
@@ -246,7 +246,7 @@ impl NamespaceModel {
         match self.stripes.get(&stripe) {
             Some(StripeState { garbage_since: Some(_), .. }) => StripeCondition::Deleted,
             Some(known) => self.redundancy(known).condition,
-            None if stripe < self.horizon || self.forgotten.contains(&stripe) => StripeCondition::Deleted,
+            None if stripe < self.low_watermark || self.forgotten.contains(&stripe) => StripeCondition::Deleted,
             None => StripeCondition::Uncommitted,
         }
     }

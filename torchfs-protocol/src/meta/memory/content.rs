@@ -78,7 +78,7 @@ impl NamespaceModel {
                 fail(ErrorKind::InvalidInput, format!("stripe {id} was committed differently"))
             }
             (Some(known), _) => Ok(&known.stripe),
-            (None, _) if id < self.horizon || self.forgotten.contains(&id) => {
+            (None, _) if id < self.low_watermark || self.forgotten.contains(&id) => {
                 fail(ErrorKind::Stale, format!("stripe {id} was given up or deleted"))
             }
             (None, Some(given)) if id.0 < self.next_stripe => {
@@ -362,7 +362,7 @@ impl NamespaceModel {
     }
 
     pub(super) fn abandoned(&self, stripes: &[StripeId]) -> Vec<StripeId> {
-        let given_up = |id: &&StripeId| **id < self.horizon || self.forgotten.contains(id);
+        let given_up = |id: &&StripeId| **id < self.low_watermark || self.forgotten.contains(id);
         stripes.iter().filter(given_up).filter(|id| !self.stripes.contains_key(id)).copied().collect()
     }
 }

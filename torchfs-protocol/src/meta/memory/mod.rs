@@ -179,7 +179,7 @@ struct NamespaceModel {
     forgotten: BTreeSet<StripeId>,
     next_stripe: u64,
     skipped_numbers: u64,
-    horizon: StripeId,
+    low_watermark: StripeId,
     nodes: Vec<NodeRecord>,
     next_node: u32,
     removed_nodes: BTreeSet<NodeUuid>,
@@ -274,7 +274,7 @@ impl NamespaceModel {
             forgotten: BTreeSet::new(),
             next_stripe: 1,
             skipped_numbers: 0,
-            horizon: StripeId(1),
+            low_watermark: StripeId(1),
             nodes: Vec::new(),
             next_node: 1,
             removed_nodes: BTreeSet::new(),
@@ -496,8 +496,8 @@ impl NamespaceModel {
             InternalOp::Found { profile, .. } => profile.checked().map(|_| OpReply::Done),
             InternalOp::SetNodeState { node, state } => self.set_node_state(*node, *state).map(done),
             InternalOp::ReserveStripes { count } => self.reserve(*count).map(OpReply::Stripes),
-            InternalOp::AdvanceHorizon { stripe } => {
-                self.horizon = self.horizon.max(StripeId(stripe.0.min(self.next_stripe)));
+            InternalOp::AdvanceLowWatermark { stripe } => {
+                self.low_watermark = self.low_watermark.max(StripeId(stripe.0.min(self.next_stripe)));
                 Ok(OpReply::Done)
             }
             InternalOp::Deleted(shards) => self.deleted(shards).map(done),

@@ -35,7 +35,7 @@ impl MetaClient {
             let fence = Command { op: MetaRequest::Batch(Vec::new()), ..*command };
             let make = &|| MetaMessage::New(fence.clone().into());
             let history = &SendHistory::default();
-            let ask = RetriableRequest { make, take: apply_reply_in, patience: META_DEADLINE, history };
+            let ask = RetriableRequest { make, take: apply_reply_in, retry_timeout: META_DEADLINE, history };
             let is_fenced = match self.ask(ask).await {
                 Ok(MetaResponse::Batch(replies)) => replies.is_empty(),
                 _ => false,

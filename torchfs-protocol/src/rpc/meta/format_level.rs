@@ -65,7 +65,7 @@ impl MetaClient {
 
     /// A level that is at least `needed`, or the level of the leader.
     fn wait_for_format_level(&self, needed: u32) -> BoxFuture<'_, Result<u32>> {
-        Box::pin(self.patience.repeat(WaitCause::Metadata, move || self.ask_format_level(needed)))
+        Box::pin(self.retry_timeout.repeat(WaitCause::Metadata, move || self.ask_format_level(needed)))
     }
 
     async fn ask_format_level(&self, needed: u32) -> Result<u32> {
@@ -73,7 +73,7 @@ impl MetaClient {
         let make = &|| MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat });
         let start = Instant::now();
         let history = &SendHistory::default();
-        let query = || RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };
+        let query = || RetriableRequest { make, take: query_reply_in, retry_timeout: META_DEADLINE, history };
         while start.elapsed() < META_DEADLINE {
             let node = self.target();
             let outcome = attempt(&node, &query(), META_ATTEMPT_DEADLINE).await;

@@ -17,7 +17,7 @@ impl MetaClient {
     ) -> Result<GroupsReply> {
         let make = || MetaMessage::New(ExtendedRpcRequest::Groups(request()));
         let history = &SendHistory::default();
-        let ask = RetriableRequest { make: &make, take: groups_reply_in, patience: META_DEADLINE, history };
+        let ask = RetriableRequest { make: &make, take: groups_reply_in, retry_timeout: META_DEADLINE, history };
         Box::pin(self.ask(ask)).await
     }
 

@@ -50,7 +50,7 @@ impl MetaClient {
         // All roles may send this query, and only the leader answers it.
         let make = &|| MetaMessage::Base(MetaRpcRequest::Query { query: MetaQuery::FsStat });
         let history = &SendHistory::default();
-        let probe = RetriableRequest { make, take: query_reply_in, patience: META_DEADLINE, history };
+        let probe = RetriableRequest { make, take: query_reply_in, retry_timeout: META_DEADLINE, history };
         let others = self.nodes.lock().all.clone();
         for other in others.iter().filter(|other| other.addr() != silent.addr()) {
             match attempt(other, &probe, PROBE_DEADLINE).await {

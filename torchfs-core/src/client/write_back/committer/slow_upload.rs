@@ -24,7 +24,9 @@ impl ChangeQueue {
                 return Error::new(ErrorKind::Stale, message);
             }
             // After a failed attempt, bytes that reach only some of the nodes are no progress.
-            if self.patience.storage_outage().is_none() && self.stripes.has_moved_bytes_within(CHECK_INTERVAL).await {
+            if self.retry_timeout.storage_outage().is_none()
+                && self.stripes.has_moved_bytes_within(CHECK_INTERVAL).await
+            {
                 let empty = DeferredOp::Sequence { delegation, steps: Vec::new(), is_last: false };
                 // The next check finds the cause of a failure.
                 drop(self.session.batch(vec![empty.into()]).await);

@@ -1,4 +1,4 @@
-//! [`Patience`]: the retry timeout, which is how long the operations of a client wait while the cluster does not answer.
+//! [`RetryTimeout`]: how long the operations of a client wait while the cluster does not answer.
 //!
 //! Only failures that can end by themselves are retried: nodes that do not answer. A full disk, lost data or a refusal
 //! is returned at once.
@@ -22,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Limits how long operations wait. Clones share their state. By default, each request fails at its own deadline.
 #[derive(Clone, Debug, Default)]
-pub struct Patience {
+pub struct RetryTimeout {
     limit: Arc<OnceLock<Duration>>,
     ended: CancellationToken,
     storage: Arc<Mutex<StorageOutage>>,
@@ -40,10 +40,10 @@ struct StorageOutage {
 #[derive(Debug)]
 struct StorageWait(Arc<Mutex<StorageOutage>>);
 
-impl Patience {
+impl RetryTimeout {
     /// Operations fail after `limit`. With [`Duration::MAX`] they wait until the cluster answers.
     pub fn new(limit: Duration) -> Self {
-        Patience { limit: Arc::new(limit.into()), ..Patience::default() }
+        RetryTimeout { limit: Arc::new(limit.into()), ..RetryTimeout::default() }
     }
 
     /// The limit for whole operations, if there is one.
@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_outages_are_waited_out_and_only_as_long_as_wanted() {
-        let hard = Patience::new(Duration::MAX);
+        let hard = RetryTimeout::new(Duration::MAX);
         let began = Instant::now();
         assert_eq!(
             hard.repeat(WaitCause::Storage, failing(ErrorKind::Unavailable, 10_000)).await.expect("in the end"),
@@ -186,11 +186,11 @@ mod tests {
         for kind in [ErrorKind::NoSpace, ErrorKind::DataLoss, ErrorKind::Stale, ErrorKind::NotFound] {
             assert_eq!(hard.repeat(WaitCause::Storage, failing(kind, 1)).await.expect_err("at once").kind(), kind);
         }
-        let soft = Patience::new(Duration::from_secs(5));
+        let soft = RetryTimeout::new(Duration::from_secs(5));
         let began = Instant::now();
         soft.repeat(WaitCause::Storage, failing(ErrorKind::Timeout, u32::MAX)).await.expect_err("time is up");
         assert_eq!(began.elapsed(), Duration::from_secs(5));
-        let default = Patience::default();
+        let default = RetryTimeout::default();
         assert_eq!(
             default.repeat(WaitCause::Storage, failing(ErrorKind::Timeout, 1)).await.expect_err("once").kind(),
             ErrorKind::Timeout
@@ -199,17 +199,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_outage_lasts_as_long_as_something_waits() {
-        let patience = Patience::new(Duration::MAX);
-        let waits = || Box::pin(patience.repeat(WaitCause::Storage, failing(ErrorKind::Unavailable, u32::MAX)));
+        let retry_timeout = RetryTimeout::new(Duration::MAX);
+        let waits = || Box::pin(retry_timeout.repeat(WaitCause::Storage, failing(ErrorKind::Unavailable, u32::MAX)));
         let (mut one, mut other) = (waits(), waits());
-        assert_eq!(patience.storage_outage(), None);
+        assert_eq!(retry_timeout.storage_outage(), None);
         assert!(futures::poll!(&mut one).is_pending());
         sleep(Duration::from_secs(7)).await;
         assert!(futures::poll!(&mut other).is_pending());
         drop(one);
-        assert_eq!(patience.storage_outage(), Some(Duration::from_secs(7)));
-        patience.end();
+        assert_eq!(retry_timeout.storage_outage(), Some(Duration::from_secs(7)));
+        retry_timeout.end();
         assert_eq!(other.await.expect_err("ended").kind(), ErrorKind::Unavailable);
-        assert_eq!(patience.storage_outage(), None);
+        assert_eq!(retry_timeout.storage_outage(), None);
     }
 }
