@@ -170,7 +170,7 @@ async fn with_disks<T>((machines, each): (u32, u32), stripes: u32, work: impl As
     result
 }
 
-/// The processor time of all other threads, in microseconds. The generated nodes run on this one.
+/// The CPU time of all other threads, in microseconds. The generated nodes run on this one.
 async fn leader_time<T>(work: impl Future<Output = T>) -> (f64, T) {
     use rustix::time::{ClockId, clock_gettime};
     let micros = |clock| Duration::try_from(clock_gettime(clock)).expect("is positive").as_secs_f64() * 1e6;

@@ -48,7 +48,7 @@ pub async fn wait_until_ok<T, E: Debug>(what: &str, mut check: impl AsyncFnMut()
     value
 }
 
-/// A check may start a program, which takes processor time from all tests. So a long wait spends a fifth of its time in
+/// A check may start a program, which takes CPU time from all tests. So a long wait spends a fifth of its time in
 /// checks. The pauses lengthen a wait by at most a quarter.
 fn pause(start: Instant, last_check: Instant) -> Duration {
     (4 * last_check.elapsed()).min(start.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)

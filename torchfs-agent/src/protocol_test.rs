@@ -391,7 +391,7 @@ async fn orders_count_the_reads_of_other_connections_and_end_with_their_own() {
 }
 
 #[tokio::test]
-async fn a_bad_request_gets_an_error_and_the_connection_goes_on() {
+async fn a_bad_request_gets_an_error_and_the_connection_continues() {
     let rig = AgentRig::start().await;
     let mut peer = rig.silent_peer().await;
     peer.fails(json!({"op": "stats"}), b"", Errno::PROTO).await;

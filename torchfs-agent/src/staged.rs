@@ -1,4 +1,4 @@
-//! The requests about staged directories. The agent keeps nothing of them, so the next agent can go on.
+//! The requests about staged directories. The agent keeps nothing of them, so the next agent can continue.
 
 use crate::answer::{RequestError, RequestResult, done, quoted};
 use crate::request::{AgentRequest, required, required_path};

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_goes_on_until_a_wanted_object_changes() {
+    async fn a_watch_continues_until_a_wanted_object_changes() {
         let api = mock::serve(|_, _, _| Some([1, 2, 3].map(|object| json!({"object": object})).into()));
         let last = std::cell::Cell::new(0);
         let is_wanted = |object: &Value| last.replace(object.as_u64().unwrap()) == 1;

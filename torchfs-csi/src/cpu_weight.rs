@@ -65,9 +65,9 @@ fn setting(memberships: &str, pod_uid: &str, shares: u64) -> Option<(PathBuf, u6
 
 /// A processor has 1,024 shares.
 fn parse_shares(text: &str) -> std::result::Result<u64, String> {
-    let (number, per_processor) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 1000.0));
+    let (number, per_cpu) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 1000.0));
     match number.parse::<f64>() {
-        Ok(number) if number >= 0.0 => Ok(((number * 1024.0 / per_processor) as u64).clamp(2, SHARES_MAX)),
+        Ok(number) if number >= 0.0 => Ok(((number * 1024.0 / per_cpu) as u64).clamp(2, SHARES_MAX)),
         _ => Err(format!("{text:?} is not a number of CPUs like 2 or 500m")),
     }
 }

@@ -107,7 +107,7 @@ impl MetadataServer {
         Ok((targets, repairs.status()))
     }
 
-    /// Spreads crowded stripes, and then goes on with a rebalancing. If nothing is left to move, that ends.
+    /// Spreads crowded stripes, and then continues with a rebalancing. If nothing is left to move, that ends.
     async fn plan_moves(
         &self,
         term: u64,

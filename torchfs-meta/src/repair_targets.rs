@@ -19,7 +19,7 @@ pub struct RepairTargets {
     pub(crate) topology: Topology,
     pub(crate) reliable: Vec<Candidate>,
     pub(crate) all: Vec<Candidate>,
-    /// What each node can take before earlier versions give way. A node without an entry has no such limit.
+    /// What each node can take before earlier versions are reclaimed. A node without an entry has no such limit.
     pub(crate) headroom_bytes: BTreeMap<NodeId, u64>,
     /// Varies the choices, so that a shard does not wait for the same slow node in each plan.
     round: u32,

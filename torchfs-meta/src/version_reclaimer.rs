@@ -138,7 +138,7 @@ impl MetadataServer {
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
     }
 
-    /// Lets `status` say that versions give way. It precedes their drop, so that no change of the leader hides one.
+    /// Lets `status` say that versions are reclaimed. It precedes their drop, so that no change of the leader hides one.
     async fn note_early_expiry(&self, shortage: SpaceShortage) -> Result<(), MetaFault> {
         let note = MaintenanceOp::NoteEarlyExpiry(shortage);
         self.proposer.propose_own(FeatureOp::Maintenance(note).into()).await.map(drop)
@@ -171,7 +171,7 @@ impl MetadataServer {
         Ok(state::restored_backup(&*self.state.view()?)?.is_some())
     }
 
-    /// Whether anything can give way to a write that found no space at `time`.
+    /// Whether anything can be reclaimed for a write that found no space at `time`.
     async fn can_make_room(&self, time: Timestamp) -> Result<bool> {
         Ok(!state::snapshots_being_removed(&*self.state.view()?)?.is_empty()
             || !self.closed_orphans(time.minus(DROPPED_AGE / 2)..time).await?.is_empty()
@@ -214,7 +214,7 @@ impl MetadataServer {
         Ok(u64::try_from(used.saturating_sub(limit)).unwrap_or(u64::MAX))
     }
 
-    /// Notes that a write has found no space. Returns whether it should wait, because deleted data gives way.
+    /// Notes that a write has found no space. Returns whether it should wait, because deleted data is reclaimed.
     pub(crate) async fn note_refused_write(&self, request: Allocate) -> Result<bool> {
         if self.is_deletion_suspended()? {
             return Ok(false);
@@ -271,8 +271,8 @@ impl MetadataServer {
         // Other garbage has had its time.
         let is_lasting =
             self.are_writes_refused() && shortage.is_some_and(|(first, last)| last >= first + DELETION_TIME);
-        let gives_way = is_lasting || need.is_some() || self.is_backup_in_the_way(term, hold.kept_bytes)?;
-        let kept = state::kept_before(if gives_way { before } else { before.min(hold.needed_from()) });
+        let may_reclaim = is_lasting || need.is_some() || self.is_backup_in_the_way(term, hold.kept_bytes)?;
+        let kept = state::kept_before(if may_reclaim { before } else { before.min(hold.needed_from()) });
         Ok(vec![ordinary, state::pinned_before(before.min(hold.pinned_from(now))), kept])
     }
 

@@ -1,4 +1,4 @@
-//! Measures the serial share of a process: the processor time under each shared lock, and in each single task.
+//! Measures the serial share of a process: the CPU time under each shared lock, and in each single task.
 //!
 //! It is off unless `TORCHFS_MEASURE_SERIAL` is 1, because each reading of a thread's clock is a system call.
 
@@ -82,7 +82,7 @@ impl<T> SerialMutex<T> {
 impl<T> SerialGuard<'_, T> {
     /// Hands the lock to a waiting thread, if there is one, and takes it back. Long work calls this between its steps:
     /// a thread that unlocks and locks again gets ahead of all that wait.
-    pub fn give_way(&mut self) {
+    pub fn yield_to_waiter(&mut self) {
         MutexGuard::bump(&mut self.guard);
     }
 }
@@ -115,7 +115,7 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn long_work_gives_way_to_a_waiting_thread() {
+    fn long_work_yields_to_a_waiting_thread() {
         let was_served = SerialMutex::new(false);
         let deadline = Instant::now() + Duration::from_secs(20);
         std::thread::scope(|scope| {
@@ -123,7 +123,7 @@ mod tests {
             scope.spawn(|| *was_served.lock() = true);
             while !*guard {
                 assert!(Instant::now() < deadline, "the other thread did not get the lock");
-                guard.give_way();
+                guard.yield_to_waiter();
             }
         });
     }

@@ -47,7 +47,7 @@ const SEND_DEADLINE: Duration = Duration::from_secs(120);
 /// How long a request waits for memory. SDKs wait a minute for an answer.
 const MEMORY_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long requests may go on after the stop.
+/// How long requests may continue after the stop.
 const STOP_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Pause after a failed accept(2), and between two requests that a connection end.

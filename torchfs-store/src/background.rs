@@ -11,7 +11,7 @@ use torchfs_core::{NodeId, StripeId};
 use torchfs_protocol::meta::MetaSession;
 use torchfs_protocol::shard::ScrubControl;
 
-/// Each hourly task asks metadata about so many shards, and goes on there in the next hour.
+/// Each hourly task asks metadata about so many shards, and continues there in the next hour.
 pub(crate) const HOURLY_SHARDS: usize = 32 * 1024;
 
 /// Held for reading while a shard is stored and reported, and for writing while copies of moved shards are deleted.

@@ -438,7 +438,7 @@ async fn a_node_that_has_lost_all_its_shards_refuses_to_start() {
 }
 
 #[tokio::test]
-async fn beats_go_on_after_failures_and_end_with_another_cluster() {
+async fn beats_continue_after_failures_and_end_with_another_cluster() {
     let data = tempfile::tempdir().expect("temp directory");
     let meta = FakeMeta::new(CLUSTER);
     let node = start(&meta, data.path()).await.expect("starts");

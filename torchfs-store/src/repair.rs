@@ -112,7 +112,7 @@ impl BackgroundWork {
         let moved = self.meta.move_shard(shard, from, node).await;
         if moved.as_ref().is_err_and(|error| error.kind().is_transient()) {
             // The change may still be made, and the present node would then delete its copy. So no copy is deleted here
-            // meanwhile. Even a refusal may answer the second attempt of a request. Repair goes on.
+            // meanwhile. Even a refusal may answer the second attempt of a request. Repair continues.
             *uncertain_until.lock() = Some(Instant::now() + UNCERTAIN_PAUSE);
         }
         moved?;

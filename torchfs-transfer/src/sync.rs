@@ -164,7 +164,7 @@ pub fn sync_pass_within<'a>(
     })
 }
 
-/// Runs a sync. One that deletes goes on after a quota has stopped it.
+/// Runs a sync. One that deletes continues after a quota has stopped it.
 async fn sync_with_room<'a>(
     options: &SyncOptions,
     run: &(dyn Fn(SyncPass) -> SyncFuture<'a> + Sync),

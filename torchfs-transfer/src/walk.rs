@@ -1,7 +1,7 @@
 //! The local side of `put`: walks a tree and reports its entries, in an order that keeps related files together. It
 //! reads names, attributes, holes and extended attributes, but at most two bytes of content. It runs on a blocking
 //! thread. Each entry is accessed through its open directory, so other users cannot redirect the walk out of the tree.
-//! A walk that follows links resolves each to a path without links, and goes on there.
+//! A walk that follows links resolves each to a path without links, and continues there.
 
 use crate::exclusions::{Exclusions, is_unfinished};
 use crate::links::SourceLinks;

@@ -28,7 +28,7 @@ const CHANGES_MIN: usize = 2000;
 const ALLOCATED_BYTES_MAX: usize = 4 << 20;
 const ALLOCATED_PER_BYTE_MAX: usize = 256;
 
-/// Maximum processor time for one input, in a build without optimisation.
+/// Maximum CPU time for one input, in a build without optimisation.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The files of one decoder.
@@ -118,9 +118,9 @@ impl Corpus {
         // Written before the test, because a stack overflow ends the process.
         std::fs::write(self.kept(), bytes).expect("writes");
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let begin = processor_time();
+            let begin = cpu_time();
             let allocated = allocation_counter::measure(|| check(file, bytes)).bytes_max;
-            let time = processor_time() - begin;
+            let time = cpu_time() - begin;
             let allocated_max = ALLOCATED_BYTES_MAX + ALLOCATED_PER_BYTE_MAX * bytes.len();
             assert!(allocated <= allocated_max as u64, "{} bytes of input allocate {allocated} bytes", bytes.len());
             assert!(time <= TIME_MAX, "{} bytes of input take {time:?}", bytes.len());
@@ -133,7 +133,7 @@ impl Corpus {
 }
 
 /// Processor time of this thread. Other processes do not count.
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

@@ -250,7 +250,7 @@ fn wait_until_refused(cluster: &Cluster) {
 
 #[test]
 #[ignore = "long tier"]
-fn a_metadata_node_with_a_full_disk_goes_on_with_deletions() {
+fn a_metadata_node_with_a_full_disk_continues_with_deletions() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let Some(disk) = SmallDisk::mount(&root.path().join("disk"), 128) else { return };
     let meta_root = Some((1, root.path().join("disk")));

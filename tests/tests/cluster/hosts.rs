@@ -1,4 +1,4 @@
-//! Hosts that are not like a developer's: old processors and kernels, few descriptors, and broken name servers.
+//! Hosts that are not like a developer's: old CPUs and kernels, few descriptors, and broken name servers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -45,7 +45,7 @@ impl Drop for WrappedNode {
 #[cfg(target_arch = "x86_64")]
 #[test]
 #[ignore = "long tier"]
-fn processors_without_avx2_write_and_restore_the_same_shards() {
+fn cpus_without_avx2_write_and_restore_the_same_shards() {
     if !installed_or_skip("qemu-x86_64") {
         return;
     }

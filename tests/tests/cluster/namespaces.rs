@@ -32,7 +32,7 @@ fn start(wrapper: &[&str], dir: &Path, script: &str) -> Child {
     program
 }
 
-/// Lets a program go on that waits for a line, until it ends.
+/// Lets a program continue that waits for a line, until it ends.
 fn finish(mut program: Child) {
     program.stdin.take().expect("is piped").write_all(b"\n").expect("it waits");
     assert!(program.wait().expect("ends").success());

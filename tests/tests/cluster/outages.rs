@@ -48,7 +48,7 @@ fn end_by_signal(mut program: Child, signal: rustix::process::Signal) {
 
 #[test]
 #[ignore = "long tier"]
-fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() {
+fn a_reader_and_a_writer_continue_after_outages_of_metadata_and_of_storage_nodes() {
     if !fuse_or_skip() {
         return;
     }
@@ -81,26 +81,26 @@ fn a_reader_and_a_writer_go_on_after_outages_of_metadata_and_of_storage_nodes() 
                 written.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let go_on = || {
+        let proceed = || {
             let before = (read.load(Ordering::Relaxed), written.load(Ordering::Relaxed));
             wait_until("files are read and written", || {
                 read.load(Ordering::Relaxed) > before.0 + 40 && written.load(Ordering::Relaxed) > before.1 + 5
             });
             wait_until("nothing waits", || waits_for(&mount).is_none());
         };
-        go_on();
+        proceed();
         (0..3).for_each(|meta| cluster.kill_meta(meta));
         wait_for_outage(&mount, "metadata");
         let text = cluster.torchfs(["stats", mount.path().to_str().expect("UTF-8")]).ok();
         assert!(text.contains("WAITING for metadata"), "{text}");
         cluster.start_all();
-        go_on();
+        proceed();
         let log = cluster.log("mnt");
         assert_eq!(log.matches("no metadata leader responds").count(), 1, "{log}");
         (0..3).for_each(|store| cluster.kill_store(store));
         wait_for_outage(&mount, "storage nodes");
         cluster.start_all();
-        go_on();
+        proceed();
         stop.store(true, Ordering::Relaxed);
     });
     for number in 0..written.into_inner() {

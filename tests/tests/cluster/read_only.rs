@@ -123,7 +123,7 @@ fn names_and_listings_follow_what_another_machine_does() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_listing_that_goes_on_after_deletions_names_each_file_once() {
+fn a_listing_that_continues_after_deletions_names_each_file_once() {
     let Some(pair) = MountPair::start_or_skip() else { return };
     fs::create_dir(pair.writer.join("dir")).expect("makes");
     let all: Vec<String> = (0..600).map(|number| format!("{number:0200}")).collect();

@@ -55,7 +55,7 @@ scenarios! {
     #[ignore = "long tier"]
     a_soft_mount_outlasts_a_crash_during_an_outage,
     #[ignore = "long tier"]
-    warming_goes_on_and_a_recording_says_why_it_ends,
+    warming_continues_and_a_recording_says_why_it_ends,
     #[ignore = "long tier"]
     an_unmount_before_the_takeover_reports_what_it_loses,
     #[ignore = "long tier"]
@@ -71,13 +71,13 @@ scenarios! {
     #[ignore = "long tier"]
     writes_outside_a_new_scope_stop_an_upgrade_and_are_reported_after_a_crash,
     #[ignore = "long tier"]
-    a_listing_goes_on_after_a_removed_entry,
+    a_listing_continues_after_a_removed_entry,
     #[ignore = "long tier"]
     an_old_kernel_that_offers_to_resend_can_upgrade,
     #[ignore = "long tier"]
     a_service_is_ready_when_it_is_mounted,
     #[ignore = "long tier"]
-    readers_go_on_without_resending,
+    readers_continue_without_resending,
     #[ignore = "long tier"]
     a_server_that_waits_in_the_kernel_is_replaced,
     #[ignore = "long tier"]
@@ -102,7 +102,7 @@ scenarios! {
     a_lost_queue_is_reported_without_its_dirty_marker,
     a_server_takes_over_on_a_full_disk_and_keeps_its_cache,
     #[ignore = "long tier"]
-    jobs_go_on_and_start_with_a_dead_disk,
+    jobs_continue_and_start_with_a_dead_disk,
     #[ignore = "long tier"]
     an_upgrade_moves_the_cache_and_the_log_to_a_replaced_disk,
 }

@@ -154,7 +154,7 @@ async fn deleted_files_give_way_when_a_write_needs_their_space() {
     assert!(client.read_file("/file-24").await.expect("reads") == content(24));
     assert!(client.read_file("/kept").await.expect("reads") == content(0));
     assert!(client.versions("/file-1").await.expect("lists").is_empty(), "the oldest gave way");
-    // Files that exist do not give way.
+    // Files that exist are not reclaimed.
     let full = async {
         for number in 100..120 {
             client.write_file(format!("/file-{number}"), content(number)).await?;

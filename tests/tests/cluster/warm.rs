@@ -79,7 +79,7 @@ fn what_was_warmed_is_read_with_all_storage_nodes_gone() {
 
 #[test]
 #[ignore = "long tier"]
-fn what_was_interrupted_goes_on_and_fetches_only_the_rest() {
+fn what_was_interrupted_continues_and_fetches_only_the_rest() {
     const LARGE_BYTES: usize = 2 << 20;
     let Some((cluster, mount)) = mounted_or_skip() else { return };
     let contents = make(&cluster, 60, LARGE_BYTES);

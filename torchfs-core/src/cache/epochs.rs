@@ -43,7 +43,7 @@ pub struct EpochRow {
     /// Reads that its job has made since it [began](Cache::begin_epoch), and that no order names. They are not prefetched.
     #[serde(default)]
     pub unnamed: u64,
-    /// Microseconds that its readers waited for a processor. [`EpochStats::reader_time`] does not include them.
+    /// Microseconds that its readers waited for a CPU. [`EpochStats::reader_time`] does not include them.
     #[serde(default)]
     pub processor_us: u64,
     /// Prefetched bytes that its readers have passed over, or that were withdrawn.
@@ -78,7 +78,7 @@ impl AddAssign for LoopTime {
 }
 
 impl EpochRow {
-    /// Whether the machine has too few processors for the readers. That overrules [`EpochStats::bottleneck`].
+    /// Whether the machine has too few CPUs for the readers. That overrules [`EpochStats::bottleneck`].
     pub fn lacks_processors(&self) -> bool {
         ThreadTime { time: self.stats.reader_time, processor_us: self.processor_us }.lacks_processors()
     }

@@ -175,7 +175,7 @@ impl InflightFetches {
         (fetch, number, sender)
     }
 
-    /// Runs the task of a fetch. Readers have the bytes once they are sent, while the task may go on.
+    /// Runs the task of a fetch. Readers have the bytes once they are sent, while the task may continue.
     pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(task);

@@ -569,7 +569,7 @@ impl Shared {
             let mut index = self.index();
             step(&mut index, files);
             if files.len() == FILES_PER_LOCK {
-                index.give_way();
+                index.yield_to_waiter();
             }
         }
     }

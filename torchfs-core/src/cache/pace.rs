@@ -1,7 +1,7 @@
 //! [`Pace`]: when the next files are prefetched, and how far ahead.
 //!
 //! Readers have priority. The files that they open next are fetched at once. All others are fetched only while no files
-//! are opened, because on a small machine both need the same processors. One request for many files of a node is cheap,
+//! are opened, because on a small machine both need the same CPUs. One request for many files of a node is cheap,
 //! so a part of the prefetched files must be opened before the next batch.
 
 use super::BatchLimits;

@@ -45,7 +45,7 @@ pub(crate) struct ReadBuffers {
     /// The part of the budget for fetched bytes that wait for the disk.
     backlog: BufferBudget,
     ticks: AtomicU64,
-    /// Whether the last reader that began at the start of a large file went on elsewhere, as for a clip of a recording.
+    /// Whether the last reader that began at the start of a large file continued elsewhere, as for a clip of a recording.
     expects_headers: AtomicBool,
     /// For the next stream from the start of a large file: see [`ReadStream::inherited_bytes`].
     inheritable_bytes: AtomicU64,

@@ -1,7 +1,7 @@
 //! [`Readers`]: whether programs spend their time on their own work, or wait for the mount.
 //!
 //! The time from a request to its answer is waiting. The time between two requests of a thread is its own work, except
-//! for the time in which it waited for a processor.
+//! for the time in which it waited for a CPU.
 
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -13,14 +13,14 @@ use torchfs_protocol::waits::Waits;
 /// kernel's work.
 const SWITCH: Duration = Duration::from_micros(100);
 
-/// The mount's thread waits for a processor before it sees a request, about as long as the reader does, and at most this long.
+/// The mount's thread waits for a CPU before it sees a request, about as long as the reader does, and at most this long.
 const UNSEEN_WAIT_MAX: Duration = Duration::from_millis(4);
 
 /// The two seldom wait at the same request, so this much of the reader's wait is carried to later ones.
 const CARRIED_WAIT_MAX: Duration = Duration::from_millis(20);
 
-/// Readers lack processors if they wait for one for this part (1/4) of their time.
-const PROCESSOR_PART: u64 = 4;
+/// Readers lack CPUs if they wait for one for this part (1/4) of their time.
+const CPU_PART: u64 = 4;
 
 /// Most threads that are tracked.
 const THREADS_MAX: usize = 1024;
@@ -100,7 +100,7 @@ impl ReaderTime {
     }
 }
 
-/// A [`ReaderTime`], and the microseconds that the readers waited for a processor besides.
+/// A [`ReaderTime`], and the microseconds that the readers waited for a CPU besides.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ThreadTime {
     pub time: ReaderTime,
@@ -108,11 +108,10 @@ pub(super) struct ThreadTime {
 }
 
 impl ThreadTime {
-    /// Whether readers waited for a processor for long, and longer than for the cluster.
+    /// Whether readers waited for a CPU for long, and longer than for the cluster.
     pub fn lacks_processors(&self) -> bool {
         let ThreadTime { time, processor_us } = *self;
-        processor_us * PROCESSOR_PART >= time.total_us() + processor_us
-            && processor_us > time.storage_us + time.metadata_us
+        processor_us * CPU_PART >= time.total_us() + processor_us && processor_us > time.storage_us + time.metadata_us
     }
 }
 
@@ -131,7 +130,7 @@ pub(super) struct Readers {
     threads: HashMap<u32, ReaderThread>,
 }
 
-/// How long a thread has run since it started, and how long it has waited for a processor.
+/// How long a thread has run since it started, and how long it has waited for a CPU.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ScheduledTime {
     running: Duration,
@@ -153,7 +152,7 @@ struct ReaderThread {
     answered: Instant,
     /// Its times when they were last checked.
     scheduled: Option<ScheduledTime>,
-    /// Its wait for a processor that no wait of the mount has matched yet.
+    /// Its wait for a CPU that no wait of the mount has matched yet.
     carried: Duration,
     /// The epoch that it last read from.
     epoch: Option<u64>,
@@ -300,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_for_a_processor_is_neither_work_nor_file_access() {
+    fn the_wait_for_a_cpu_is_neither_work_nor_file_access() {
         let mut program = Program::new();
         let lacks = |it: &Program| ThreadTime { time: it.time, processor_us: it.processor_us }.lacks_processors();
         program.scheduled.runnable = 500 * MS;
@@ -317,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_and_its_mount_that_wait_for_a_processor_in_turn_compute_nothing() {
+    fn a_reader_and_its_mount_that_wait_for_a_cpu_in_turn_compute_nothing() {
         let mut program = Program::new();
         for turn in 0..100 {
             program.now += SWITCH + 3 * MS;

@@ -180,7 +180,7 @@ const CLEANUP_DEADLINE: Duration = Duration::from_secs(5);
 /// | [`Upload::write`] | an upload that refuses its commit. [Abort](Upload::abort) it |
 /// | a call of [`FileWriter`] or [`UploadWriter`] | all bytes that earlier calls have accepted |
 /// | [`File::lock`] | perhaps the lock, until the file is unlocked or dropped |
-/// | `create_snapshot` | a build that goes on, unless [cancelled](Client::cancel_snapshot) |
+/// | `create_snapshot` | a build that continues, unless [cancelled](Client::cancel_snapshot) |
 /// | `announce`, `warm`, `pin` | perhaps the order or the pin |
 /// | `sync`, `shutdown` | queued changes, which are committed while the runtime lasts |
 #[derive(Clone, Debug)]
@@ -284,7 +284,7 @@ impl Client {
         })
     }
 
-    /// Leaves all that the cache has to the next start. Reads may go on.
+    /// Leaves all that the cache has to the next start. Reads may continue.
     #[doc(hidden)]
     pub async fn close_cache(&self) {
         if let Some(cache) = &self.inner.cache {

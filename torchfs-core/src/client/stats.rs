@@ -90,7 +90,7 @@ impl Client {
         self.meta().fs_stat().await
     }
 
-    /// The content that can still be written with the full redundancy of an erasure code. Deleted data gives way beyond
+    /// The content that can still be written with the full redundancy of an erasure code. Deleted data is reclaimed beyond
     /// that. `None` while fewer storage nodes run than the code has shards.
     /// With machines of unequal size, it is an estimate.
     ///

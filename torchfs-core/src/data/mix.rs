@@ -134,7 +134,7 @@ impl MixState {
         self.sources.iter().map(facts).eq(other.sources.iter().map(facts))
     }
 
-    /// These weights, where each source goes on behind what it has given in `order` before a place.
+    /// These weights, where each source continues behind what it has given in `order` before a place.
     pub fn continuing(&self, order: &MixOrder, place: u64, since: (u64, usize)) -> Result<MixState, String> {
         let saved = &order.state;
         if !(1..2 * u64::from(SHARES)).contains(&order.shares[saved.sources.len()]) {

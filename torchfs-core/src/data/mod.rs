@@ -23,7 +23,7 @@
 //! let batch = data.batches(&sampler, 4).try_next().await?.expect("there are samples");
 //! let saved = batch.state();
 //!
-//! // One rank goes on with what neither of them has read.
+//! // One rank continues with what neither of them has read.
 //! let mut sampler = Sampler::shuffled(&data, 42);
 //! sampler.resume(saved)?;
 //! assert_eq!(sampler.indices().len(), 12);

@@ -154,7 +154,7 @@ impl Sampler {
     }
 
     /// Mixes [concatenated](SampleSet::concat) datasets. Each stretch of the order has the proportions of these weights,
-    /// and a source repeats no sample before it has given all. The next epoch goes on where one ends.
+    /// and a source repeats no sample before it has given all. The next epoch continues where one ends.
     ///
     /// ```
     /// use torchfs_core::data::{SampleSet, Sampler, Source};

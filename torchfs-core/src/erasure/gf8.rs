@@ -210,7 +210,7 @@ fn multiply_add(factor: u8, input: &[u8], output: &mut [u8]) {
     }
 }
 
-/// On other processors, the library has the vector instructions.
+/// On other CPUs, the library has the vector instructions.
 #[cfg(not(target_arch = "x86_64"))]
 fn multiply_vectors<const ADD: bool>(_factor: u8, _input: &[u8], _output: &mut [u8]) -> usize {
     0

@@ -195,7 +195,7 @@ impl TreePages {
         self.next_page_entering(&|_, _| true).await.transpose().map_err(|(path, error)| error.context(path))
     }
 
-    /// Returns the next page, or a directory that cannot be listed. The walk goes on after that. Of the subdirectories on
+    /// Returns the next page, or a directory that cannot be listed. The walk continues after that. Of the subdirectories on
     /// this page, it enters only those that `enters` accepts.
     pub fn next_page_entering<'a>(
         &'a mut self,

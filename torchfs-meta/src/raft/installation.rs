@@ -20,7 +20,7 @@ impl<T: Clone> Installation<T> {
         Installation(work.boxed().shared())
     }
 
-    /// Returns the result, or `None` if the work goes on. `progress` returns a number that the work increases.
+    /// Returns the result, or `None` if the work continues. `progress` returns a number that the work increases.
     pub(super) async fn wait(self, progress: impl Fn() -> u64) -> Result<Option<T>> {
         let before = progress();
         match timeout(WAIT, self.0).await {

@@ -63,7 +63,7 @@ pub(super) fn decide(directories: &BTreeMap<MetaId, DirectoryReport>, is_damage_
         return RecoveryDecision::Wait;
     }
     let longest = directories.values().map(|one| one.log_end).max().flatten();
-    let may_go_on = if is_damage_accepted {
+    let may_proceed = if is_damage_accepted {
         // If not, the operator must start the node with the longer log with this flag instead.
         directories.values().all(|one| one.damaged_log_end <= longest)
     } else if voters == 0 {
@@ -73,7 +73,7 @@ pub(super) fn decide(directories: &BTreeMap<MetaId, DirectoryReport>, is_damage_
         // All nodes were stopped before the move, so no node lacks an acknowledged entry.
         longest.is_some() && directories.values().all(|one| one.damage.is_none() && one.log_end == longest)
     };
-    if may_go_on { RecoveryDecision::RecoverFrom(longest) } else { RecoveryDecision::Wait }
+    if may_proceed { RecoveryDecision::RecoverFrom(longest) } else { RecoveryDecision::Wait }
 }
 
 /// Instructions for the operator if a cluster of `nodes` cannot elect a leader, even if all silent nodes come back.
@@ -130,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_goes_on_by_itself_only_if_copies_have_everything() {
-        let goes_on = |directories| decide(&cluster(directories), false);
-        assert_eq!(goes_on([copy(7), copy(9), copy(8)]), RecoveryDecision::RecoverFrom(entry(9)), "all are copies");
+    fn a_cluster_continues_by_itself_only_if_copies_have_everything() {
+        let continues = |directories| decide(&cluster(directories), false);
+        assert_eq!(continues([copy(7), copy(9), copy(8)]), RecoveryDecision::RecoverFrom(entry(9)), "all are copies");
         assert_eq!(
-            goes_on([damaged(9), copy(9), copy(8)]),
+            continues([damaged(9), copy(9), copy(8)]),
             RecoveryDecision::RecoverFrom(entry(9)),
             "and one is damaged"
         );
-        assert_eq!(goes_on([copy(9), copy(9), voter(9)]), RecoveryDecision::RecoverFrom(entry(9)), "two were moved");
+        assert_eq!(continues([copy(9), copy(9), voter(9)]), RecoveryDecision::RecoverFrom(entry(9)), "two were moved");
         for (directories, why) in [
             ([copy(9), voter(9), voter(5)], "a majority votes"),
             ([copy(8), copy(9), voter(9)], "one copy is older"),
@@ -147,7 +147,7 @@ mod tests {
             ([damaged(9), damaged(9), copy(9)], "a damaged one may have had more"),
             ([damaged(9), copy(9), voter(9)], "the same"),
         ] {
-            assert_eq!(goes_on(directories), RecoveryDecision::Wait, "{why}");
+            assert_eq!(continues(directories), RecoveryDecision::Wait, "{why}");
         }
     }
 

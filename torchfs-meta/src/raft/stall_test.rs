@@ -1,4 +1,4 @@
-//! Raft's core task sends the heartbeats, so it must go on while the disk of a store stalls.
+//! Raft's core task sends the heartbeats, so it must continue while the disk of a store stalls.
 
 use super::Proposal;
 use crate::kv::{ClosedSignal, Durability, FjallEngine, Kv, KvEngine, KvRead, KvStore, StoreOptions, WriteBatch};
@@ -162,11 +162,11 @@ async fn purge_and_append_while_stalled(directory: &'static str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long tier"]
-async fn raft_goes_on_while_the_state_stalls() {
+async fn raft_continues_while_the_state_stalls() {
     purge_and_append_while_stalled("state").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raft_goes_on_while_the_log_stalls() {
+async fn raft_continues_while_the_log_stalls() {
     purge_and_append_while_stalled("log").await;
 }

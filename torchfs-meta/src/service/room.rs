@@ -13,7 +13,7 @@ const SPARE_SHARDS: u32 = 16;
 
 impl MetadataServer {
     /// Judges as an allocation does, and reserves nothing.
-    /// Fails with `NoSpace` if a stripe with so many bytes does not fit, and no deleted data gives way.
+    /// Fails with `NoSpace` if a stripe with so many bytes does not fit, and no deleted data is reclaimed.
     pub(super) async fn storage_room(&self, term: u64, profile: Profile, bytes: u64) -> Result<StorageRoom> {
         let profile = profile.checked()?;
         let shape = StripeShape::for_content(profile, bytes.clamp(1, profile.stripe_bytes_max()));

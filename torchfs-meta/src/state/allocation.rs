@@ -291,7 +291,7 @@ fn stripe_table<T: serde::de::DeserializeOwned>(
     found.iter().map(|(key, bytes)| Ok((StripeId(keys::last_number(key).unwrap_or(0)), decode(key, bytes)?))).collect()
 }
 
-/// The oldest saved stripes that must give way before a token can get another stripe.
+/// The oldest saved stripes that must be reclaimed before a token can get another stripe.
 pub(crate) fn saved_in_the_way(
     view: &dyn KvRead,
     token: TokenId,

@@ -41,7 +41,7 @@ impl RepairSettings {
     }
 }
 
-/// When earlier versions last gave way, as seen at a cluster time.
+/// When earlier versions were last reclaimed, as seen at a cluster time.
 pub(crate) fn early_expiry(view: &dyn KvRead, now: Timestamp) -> Result<Option<EarlyExpiry>> {
     let last = Tx::new(view).get(&keys::early_expiry())?;
     Ok(last.map(|(time, shortage)| EarlyExpiry { age_seconds: now.since(time).as_secs(), shortage }))

@@ -1,6 +1,6 @@
 //! [`MoveSearch`]: finds the next shards to restore or move. The census tells where to look.
 //!
-//! Each step goes on where the last one has ended, and reads a bounded number of stripes. There is one search for each
+//! Each step continues where the last one has ended, and reads a bounded number of stripes. There is one search for each
 //! number of tolerated failures, so the stripes closest to a loss are found first.
 
 use super::balance::{BalancePlan, NodeBalance, is_rebalancing};

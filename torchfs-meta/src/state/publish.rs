@@ -74,7 +74,7 @@ fn replaced_names(tx: &mut Tx<'_>, file: &FilePublication, old: &Attr) -> TxResu
     } else if old.kind != FileKind::Directory && file.breaks_links && (!is_file || old.nlink > 1) {
         Ok(own)
     } else if !is_file || lock::is_held_exclusively(tx, old.ino)? {
-        // The lock must go on excluding programs that open the name later.
+        // The lock must continue excluding programs that open the name later.
         Ok(Vec::new())
     } else if old.nlink == 1 {
         Ok(own)

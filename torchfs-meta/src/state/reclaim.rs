@@ -1,4 +1,4 @@
-//! Queries for a full cluster: which inodes nobody can restore, and whose earlier versions give way.
+//! Queries for a full cluster: which inodes nobody can restore, and whose earlier versions are reclaimed.
 
 use super::record::{InodeBody, VersionRecord};
 use super::tx::{Tx, TxResult, decode};

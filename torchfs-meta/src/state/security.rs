@@ -25,7 +25,7 @@ const TOKENS_MAX: usize = 4096;
 /// Maximum number of revoked tokens that have left a full table. Each change of a token reads their ids.
 pub(super) const RETIRED_MAX: usize = 65_536;
 
-/// A revoked token gives way to a new one this long after its last use. Its certificates have expired by then.
+/// A revoked token is evicted for a new one this long after its last use. Its certificates have expired by then.
 pub(super) const REVOKED_TOKEN_KEPT: Duration = Duration::from_secs(367 * 24 * 3600);
 
 /// Limits of the name and the scope of a token. Each request of its clients reads them.

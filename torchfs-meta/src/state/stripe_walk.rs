@@ -24,7 +24,7 @@ pub(super) enum StripeSet {
 }
 
 impl StripeSet {
-    /// Calls `each` until it returns false. Returns the id at which to go on then.
+    /// Calls `each` until it returns false. Returns the id at which to continue then.
     pub(super) fn visit(
         &self,
         tx: &Tx<'_>,

@@ -1,6 +1,6 @@
 //! Frees single storage nodes that stripes need for their redundancy, also while the cluster as a whole has space.
 //!
-//! Only data with shards on these nodes gives way. That happens early above the limit of fullness, and without a grace
+//! Only data with shards on these nodes is reclaimed. That happens early above the limit of fullness, and without a grace
 //! period once `status` reports that files lack redundancy.
 
 use super::{FULLNESS_MAX_PERCENT, STEP_BYTES_MIN, STEP_PAUSE_MAX, is_within};
@@ -94,7 +94,7 @@ impl MetadataServer {
         self.proposer.propose_own(MetaOp::DropVersions(inodes)).await.map(drop)
     }
 
-    /// What each node can take until it reaches its limit. Empty if no version could give way.
+    /// What each node can take until it reaches its limit. Empty if no version could be reclaimed.
     pub(crate) fn headroom_bytes(&self, term: u64, cluster: &CountedCluster) -> Result<BTreeMap<NodeId, u64>> {
         if state::retained_bytes(&*self.state.view()?)? == 0 {
             return Ok(BTreeMap::new());

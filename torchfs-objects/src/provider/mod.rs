@@ -88,7 +88,7 @@ pub(crate) trait ObjectProvider: Send + Sync {
 #[derive(Default)]
 pub(crate) struct ObjectPage {
     pub(crate) objects: Vec<ObjectInfo>,
-    /// Objects of a list of URLs that have failed. The listing goes on, and fails at its end.
+    /// Objects of a list of URLs that have failed. The listing continues, and fails at its end.
     pub(crate) failures: Vec<Error>,
     pub(crate) next: Option<String>,
 }

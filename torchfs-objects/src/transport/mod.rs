@@ -206,7 +206,7 @@ impl HttpTransport {
             request.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
         }
         let result = self.send_to(&server, &request, budget).await;
-        // After an error of the server for HEAD, the operation goes on with GET.
+        // After an error of the server for HEAD, the operation continues with GET.
         if !matches!(&result, Ok(Err(refusal)) if self.error(refusal).kind().is_transient()) {
             server.record_end(result.as_ref().err());
         }

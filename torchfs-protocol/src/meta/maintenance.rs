@@ -88,7 +88,7 @@ pub enum MaintenanceOp {
     RecoverRevocations { node: NodeUuid, tokens: Vec<TokenId> },
 }
 
-/// What earlier versions give way to.
+/// What earlier versions are reclaimed for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SpaceShortage {
     /// The storage nodes together are nearly full, or a write has found no space.
@@ -300,7 +300,7 @@ pub struct LatestBackup {
     pub age_seconds: u64,
     /// The deleted and moved data that stays for it.
     pub kept_bytes: u64,
-    /// Whether some of that had to give way, or has lost shards.
+    /// Whether some of that had to be reclaimed, or has lost shards.
     pub has_lost_data: bool,
 }
 

@@ -172,7 +172,7 @@ pub enum StorageRoom {
     Ample,
     /// They can, but only a few more.
     Short,
-    /// They cannot, but deleted data is giving way. Whether that suffices shows later.
+    /// They cannot, but deleted data is being reclaimed. Whether that suffices shows later.
     BeingFreed,
 }
 

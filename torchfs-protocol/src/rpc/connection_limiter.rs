@@ -177,7 +177,7 @@ impl ConnectionTable {
         idle.min_by_key(|(_, activity)| activity.progress_ms.load(Ordering::Relaxed)).map(|(number, _)| *number)
     }
 
-    /// The connection that gives way to one of this client, or of a node: an idle one, unless its owner has fewer. Else the
+    /// The connection that is evicted for one of this client, or of a node: an idle one, unless its owner has fewer. Else the
     /// newest one of the owner that has most, if it then still has as many.
     fn replaced_by(&self, client: Option<ShareOwner>) -> Option<u64> {
         let mut counts: BTreeMap<ShareOwner, usize> = BTreeMap::new();

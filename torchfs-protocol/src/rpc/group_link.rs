@@ -1,6 +1,6 @@
 //! [`connect_group`]: the [`GroupLink`] over the network. It polls the metadata leader for the nodes of its group.
 //!
-//! Without a leader, the link keeps its nodes and goes on serving. When the leader refuses its credentials, it does neither.
+//! Without a leader, the link keeps its nodes and continues serving. When the leader refuses its credentials, it does neither.
 
 mod access;
 mod node_list;

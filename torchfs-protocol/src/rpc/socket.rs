@@ -48,7 +48,7 @@ pub(super) fn connect(addr: &str, deadline: Duration) -> BoxFuture<'_, Result<Bo
     })
 }
 
-/// Begins the next attempt when one has failed, or after `delay`. Earlier attempts go on. Returns the first success, or
+/// Begins the next attempt when one has failed, or after `delay`. Earlier attempts continue. Returns the first success, or
 /// the last error.
 async fn first_success<T>(attempts: Vec<impl Future<Output = io::Result<T>>>, delay: Duration) -> io::Result<T> {
     let (mut attempts, mut running) = (attempts.into_iter(), FuturesUnordered::new());

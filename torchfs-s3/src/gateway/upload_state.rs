@@ -1,4 +1,4 @@
-//! The state of multipart uploads, which lives in their bucket so that any gateway can go on with one.
+//! The state of multipart uploads, which lives in their bucket so that any gateway can continue with one.
 //!
 //! An upload is the directory `.torchfs-uploads/ID`, and a part a file in it whose name has its number and its ETag. So a late
 //! retry cannot replace the part that a client has chosen. The object is published with a receipt in `ID`, so only one

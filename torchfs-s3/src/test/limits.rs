@@ -5,7 +5,7 @@ use torchfs_core::MemoryBudget;
 
 #[tokio::test]
 #[ignore = "long tier"]
-async fn uploads_beyond_the_memory_get_503_and_reads_go_on() {
+async fn uploads_beyond_the_memory_get_503_and_reads_continue() {
     let mut rig = GatewayRig::start().await;
     rig.put("small", "content").await;
     let tight = Client::builder().memory(MemoryBudget::new(MemoryBudget::BYTES_MIN).expect("is enough"));

@@ -30,7 +30,7 @@ impl GatewayRig {
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_through_another_gateway_and_its_completion_stores_no_bytes() {
+async fn an_upload_continues_through_another_gateway_and_its_completion_stores_no_bytes() {
     let mut rig = GatewayRig::start().await;
     let (first, source) = (pattern(1_500_000, 1), pattern(5000, 2));
     rig.put("source", source.clone()).await;

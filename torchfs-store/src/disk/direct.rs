@@ -3,7 +3,7 @@
 //! A shard is written once and read later, often after it has left memory. Through the page cache the kernel must find
 //! memory and copy the shard into it; that took two thirds of a node's time under `put`. Data from the network lies at
 //! any address, and the device requires aligned addresses. So the bytes pass through a small buffer that stays in the
-//! processor's cache.
+//! CPU's cache.
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -14,7 +14,7 @@ use torchfs_protocol::direct_io::{AlignedBuffer, direct_alignment};
 /// Minimum size of writes and reads past the page cache. Smaller ones cost little and are more likely to be read soon.
 pub const DIRECT_BYTES_MIN: usize = 256 * 1024;
 
-/// Bytes per write: large enough for the full rate of a disk, small enough for the processor's cache.
+/// Bytes per write: large enough for the full rate of a disk, small enough for the CPU's cache.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
 /// Writes `parts` in order from the beginning of `file`, as far as that is possible past the page cache. Returns the

@@ -48,7 +48,7 @@ pub fn prefetch(file: &File, range: Range<usize>) {
     let _ = rustix::fs::fadvise(file, range.start as u64, NonZeroU64::new(range.len() as u64), Advice::WillNeed);
 }
 
-/// Chooses whether a read bypasses the page cache. New pages would take much of a node's processor time, and help only a
+/// Chooses whether a read bypasses the page cache. New pages would take much of a node's CPU time, and help only a
 /// range that is read again while the kernel still has them.
 ///
 /// So a large read leaves one page of its range in the page cache, as a mark. A read that finds the mark fills in the
@@ -64,7 +64,7 @@ pub fn access_for(file: &File, range: Range<usize>) -> DiskAccess {
     let before = blocks_read();
     let probe = rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut [0])], mark as u64, ReadWriteFlags::NOWAIT);
     let _ = rustix::fs::fadvise(file, 0, None, Advice::Normal);
-    // The probe starts to read a missing page, and succeeds if the disk answers before this thread goes on.
+    // The probe starts to read a missing page, and succeeds if the disk answers before this thread continues.
     if probe != Err(Errno::AGAIN) && blocks_read() == before {
         return DiskAccess::Buffered;
     }

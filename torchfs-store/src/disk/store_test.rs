@@ -376,7 +376,7 @@ async fn a_bad_arrival_leaves_no_space_reserved() {
 }
 
 #[tokio::test]
-async fn after_a_failed_fsync_nothing_is_acknowledged_and_reads_go_on() {
+async fn after_a_failed_fsync_nothing_is_acknowledged_and_reads_continue() {
     let (root, store) = new_store();
     let data = content(1000, 1);
     put(&store, shard(1, 0), &data).await.expect("put");

@@ -60,7 +60,7 @@ struct EpochFetches {
 }
 
 /// Simulates the epochs of one reader on many machines, each with a cache of `settings`. Calls `machines_are_done` with
-/// the number of further machines whose caches are simulated. It uses all processors.
+/// the number of further machines whose caches are simulated. It uses all CPUs.
 /// Fails with `InvalidInput` for no machines or more than [`MACHINES_MAX`], a machine without files, more than 64 TiB
 /// of files, or if the group gets none or all of a cache.
 pub fn simulate_machines(

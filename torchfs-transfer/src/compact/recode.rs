@@ -168,7 +168,7 @@ impl RecodeRun<'_> {
             failure = renewed.err();
         }
 
-        // Running jobs go on reading the old index. After a failure, its age must tell the next run to renew it.
+        // Running jobs continue reading the old index. After a failure, its age must tell the next run to renew it.
         if failure.is_none() {
             let mut batch = RecodeBatch::new(usize::MAX);
             batch.add(&FileContent::new(attr, content), profile)?;

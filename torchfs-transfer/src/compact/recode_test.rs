@@ -1,4 +1,4 @@
-//! Old and new content gets the code of its directory, and what shares stripes goes on sharing them.
+//! Old and new content gets the code of its directory, and what shares stripes continues sharing them.
 
 use super::*;
 use crate::rig_test::{TransferRig, bytes, overwrite, write};

@@ -1,7 +1,7 @@
 //! [`Recoder`]: moves the users of one stripe to another erasure code.
 //!
 //! A stripe is copied once, and metadata remembers the copy. All its users then move to the same places in that copy,
-//! also in a later run. So files, their copies and their snapshots go on sharing their bytes.
+//! also in a later run. So files, their copies and their snapshots continue sharing their bytes.
 
 use super::recode_batch::{OutdatedStripe, RecodeBatch, StripePart};
 use super::{FILES_AT_ONCE, stored_bytes};

@@ -1,4 +1,4 @@
-//! Trains a small network on Fashion-MNIST with candle. Started again, it goes on from its last checkpoint.
+//! Trains a small network on Fashion-MNIST with candle. Started again, it continues from its last checkpoint.
 
 use candle_core::{DType, Device, Module, Tensor};
 use candle_nn::{Activation, Optimizer, SGD, VarBuilder, VarMap, linear, loss};

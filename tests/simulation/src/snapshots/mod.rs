@@ -165,7 +165,7 @@ impl SnapshotScenario {
             && let Some(crash) = self.reached_crash_point()
             && let Some(leader) = self.state.machines.leader()
         {
-            // A leader that is cut off goes on with its build, while the next one starts again.
+            // A leader that is cut off continues with its build, while the next one starts again.
             let (fault, event) = match self.rng.random_ratio(1, 4) {
                 true => (LastingFault::Isolated(meta_ip(leader)), CountedEvent::IsolatedLeader),
                 false => (LastingFault::StoppedMeta(leader), crash),

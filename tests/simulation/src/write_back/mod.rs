@@ -21,7 +21,7 @@ use torchfs_protocol::meta::NodeState;
 use turmoil::Sim;
 use workload::{SHARED_DIRECTORIES, WriteBackWorkload, shared_directory, wait_until};
 
-/// The time of one step. Most of the processor time goes into steps without events.
+/// The time of one step. Most of the CPU time goes into steps without events.
 pub const STEP: Duration = Duration::from_millis(10);
 
 /// Number of storage nodes: one for each shard.

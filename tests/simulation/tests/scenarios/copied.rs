@@ -257,7 +257,7 @@ fn a_copy_on_the_other_side_of_a_partition_does_not_vote() {
 /// A cluster that was moved to other disks: all directories are copies, and two are older than the third.
 #[test]
 #[ignore = "long tier"]
-fn a_cluster_of_copies_goes_on_from_the_one_that_has_most() {
+fn a_cluster_of_copies_continues_from_the_one_that_has_most() {
     scenario_with_real_files(async {
         let mut cluster = TestCluster::start_on_fjall(3, MetaSettings::default()).await;
         let session = cluster.session().await;
@@ -374,7 +374,7 @@ fn a_majority_starts_without_the_others_and_those_come_back_later() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_single_node_goes_on_from_a_copy() {
+fn a_single_node_continues_from_a_copy() {
     scenario_with_real_files(async {
         let mut cluster = TestCluster::start_on_fjall(1, MetaSettings::default()).await;
         mkdir(&cluster.session().await, "before").await;

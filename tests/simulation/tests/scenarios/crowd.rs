@@ -321,7 +321,7 @@ async fn progress_within(crowd: &Crowd, time: Duration) -> (u32, usize, u32) {
 
 #[test]
 #[ignore = "long tier"]
-fn a_leader_with_too_little_processor_time_stays_leader_and_answers_everyone() {
+fn a_leader_with_too_little_cpu_time_stays_leader_and_answers_everyone() {
     scenario(async {
         let crowd = Crowd::start(client_count()).await;
         let term = || crowd.cluster.nodes.values().map(|node| node.consensus().term()).max();
@@ -337,7 +337,7 @@ fn a_leader_with_too_little_processor_time_stays_leader_and_answers_everyone() {
         assert!(batches >= 8 && changes >= 2);
         assert_eq!(failed, 0);
 
-        // With all nodes on that one processor, clients may see an outage. It ends by itself.
+        // With all nodes on that one CPU, clients may see an outage. It ends by itself.
         let addrs = || crowd.cluster.peers.values().map(|addr| addr.parse().expect("an address"));
         addrs().for_each(|addr| set_message_cost(addr, cost));
         progress_within(&crowd, MINUTE / 6).await;

@@ -1,4 +1,4 @@
-//! Jobs of a client that reaches no metadata node: those on a snapshot go on, and those on live files wait.
+//! Jobs of a client that reaches no metadata node: those on a snapshot continue, and those on live files wait.
 
 use crate::cluster::TestCluster;
 use crate::network::cut_off;
@@ -28,7 +28,7 @@ async fn read_epoch(data: &SampleSet) {
 }
 
 #[test]
-fn a_job_on_live_files_waits_through_an_outage_and_one_on_a_snapshot_goes_on() {
+fn a_job_on_live_files_waits_through_an_outage_and_one_on_a_snapshot_continues() {
     scenario(async {
         let cluster = TestCluster::with_storage(1, PROFILE, MetaSettings::default()).await;
         let client = cluster.file_client().await;

@@ -1,4 +1,4 @@
-//! What gives way when a write finds the cluster full.
+//! What is reclaimed when a write finds the cluster full.
 
 use crate::cluster::{TestCluster, content};
 use crate::seeded::{scenario, scenario_with_seeds};

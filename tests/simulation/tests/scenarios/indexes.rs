@@ -197,7 +197,7 @@ fn an_order_of_paths_and_its_opens_use_the_index_for_a_user_who_may_read_all() {
 }
 
 #[test]
-fn a_reader_goes_on_without_a_leader_and_learns_of_a_replacement_within_ten_seconds() {
+fn a_reader_continues_without_a_leader_and_learns_of_a_replacement_within_ten_seconds() {
     scenario(async {
         let (mut cluster, admin) = start(3, MetaSettings::default()).await;
         index_snapshot(&admin, ROOT, Arc::default()).await.expect("indexes");

@@ -210,7 +210,7 @@ fn a_dead_node_asks_for_a_new_backup_only_if_it_has_an_old_copy() {
         let holders: Vec<NodeId> = stored.stripes[0].nodes.iter().flatten().copied().collect();
         let holder = holders[seed() as usize % holders.len()];
         let other = (1..=6).map(NodeId).find(|node| !holders.contains(node)).expect("three of six nodes");
-        // A deleted file could give way to the repair, which also asks for a backup.
+        // A deleted file could be reclaimed for the repair, which also asks for a backup.
         rig.client.restore_contents("/").await.expect("restores");
         rig.back_up().await;
         rig.recode(false).await.expect("recodes");

@@ -54,7 +54,7 @@ impl MemoryPort {
         PORTS.lock().entry(addr).or_default().clone()
     }
 
-    /// Lets time pass within the running task, as work on a processor does. All other tasks wait meanwhile.
+    /// Lets time pass within the running task, as work on a CPU does. All other tasks wait meanwhile.
     fn work(&self, messages: u32) {
         self.messages.fetch_add(messages.into(), Ordering::Relaxed);
         let cost = *self.message_cost.lock() * messages;
@@ -87,7 +87,7 @@ pub fn handled_messages(addr: SocketAddr) -> u64 {
     MemoryPort::at(addr).messages.load(Ordering::Relaxed)
 }
 
-/// Sets the processor time that the listener at an address takes for each message. All nodes share one processor.
+/// Sets the CPU time that the listener at an address takes for each message. All nodes share one CPU.
 pub fn set_message_cost(addr: SocketAddr, cost: Duration) {
     *MemoryPort::at(addr).message_cost.lock() = cost;
 }

@@ -1,4 +1,4 @@
-//! Earlier versions give way only to writes and to redundancy: not to a reboot, a drain or the old copies of moved shards.
+//! Earlier versions are reclaimed only for writes and redundancy: not for a reboot, a drain or the old copies of moved shards.
 
 use crate::cluster::{content, until};
 use crate::fleet::{Fleet, REPAIR_AFTER};

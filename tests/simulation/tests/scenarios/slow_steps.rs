@@ -1,5 +1,5 @@
 //! A store that waits for its compaction, or followers that wait for their disks, make a step of a snapshot late. The
-//! build goes on from there.
+//! build continues from there.
 
 use crate::cluster::{TIMEOUT, TestCluster, directory, mkdir, name};
 use crate::network::cut_off;

@@ -200,7 +200,7 @@ fn nodes_wiped_before_the_cluster_is_formed_form_it() {
 /// The third node has everything, but only an operator can know that.
 #[test]
 #[ignore = "long tier"]
-fn a_cluster_that_lost_two_of_three_disks_goes_on_when_the_operator_says_so() {
+fn a_cluster_that_lost_two_of_three_disks_continues_when_the_operator_says_so() {
     scenario(async {
         let mut cluster = TestCluster::start(3, MetaSettings::default()).await;
         mkdir(&cluster.session().await, "before").await;

@@ -241,7 +241,7 @@ def a_server_takes_over_on_a_full_disk_and_keeps_its_cache():
     mount.unmount()
 
 
-def jobs_go_on_and_start_with_a_dead_disk():
+def jobs_continue_and_start_with_a_dead_disk():
     samples, large = put_samples([110_000] * 40), chance.randbytes(70 * MIB)
     make_disk("mnt-cache")
     address = os.environ["TORCHFS_META"].split(":")[0] + ":9455"

@@ -338,7 +338,7 @@ def a_soft_mount_outlasts_a_crash_during_an_outage():
     assert not (mount / "directory").exists() and mount.stats()["restarts"]["count"] == 1
 
 
-def warming_goes_on_and_a_recording_says_why_it_ends():
+def warming_continues_and_a_recording_says_why_it_ends():
     put("/file", os.urandom(MIB))
     mount = Mount("mnt")
     with stopped(*nodes("store")):
@@ -511,7 +511,7 @@ def writes_outside_a_new_scope_stop_an_upgrade_and_are_reported_after_a_crash():
     assert torchfs("cat", "/data/inside") == b"written" and "writes to 1 file are lost" in mount.unmount(code=1)
 
 
-def a_listing_goes_on_after_a_removed_entry():
+def a_listing_continues_after_a_removed_entry():
     names = [f"{number:04}".ljust(200, "x") for number in range(1500)]
     os.mkdir("source")
     for name in names:
@@ -553,7 +553,7 @@ def a_service_is_ready_when_it_is_mounted():
         assert f" {mount.point} " in mounts
 
 
-def readers_go_on_without_resending():
+def readers_continue_without_resending():
     content = os.urandom(MIB)
     torchfs("mkdir", "/listed", "/made", "/opened")
     for name in ("read0", "read1", "mapped0", "mapped1", "listed/file", "opened/0", "opened/1"):

@@ -142,7 +142,7 @@ impl File {
         Ok(credit.at_most(rest))
     }
 
-    /// `None` without an answer: writes go on during an outage.
+    /// `None` without an answer: writes continue during an outage.
     async fn ask_for_room(&self, ino: InodeId, bytes: u64) -> Result<Option<WriteRoom>> {
         let meta = self.client.meta();
         let (None, Ok(profile)) = (meta.outage(), self.open.profile()) else { return Ok(None) };

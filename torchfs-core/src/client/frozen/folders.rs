@@ -69,12 +69,12 @@ impl<'a> IndexedFolders<'a> {
         for end in 0..=prefix.len() {
             let above = &prefix[..end];
             if above.last().is_none_or(|&last| last == b'/') && self.take_known(prefix).is_none() {
-                let goes_on = match self.examined.get(above) {
-                    Some(&goes_on) => goes_on,
+                let continues = match self.examined.get(above) {
+                    Some(&continues) => continues,
                     None => self.open(above).await?,
                 };
-                self.examined.insert(above.to_vec(), goes_on);
-                if !goes_on {
+                self.examined.insert(above.to_vec(), continues);
+                if !continues {
                     break;
                 }
             }

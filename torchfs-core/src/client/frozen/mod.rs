@@ -171,7 +171,7 @@ impl FrozenDirectory {
             if checked.is_some_and(|checked| now < checked + CHECK_INTERVAL) {
                 return Ok(());
             }
-            // Other batches go on meanwhile, unless an earlier check has failed.
+            // Other batches continue meanwhile, unless an earlier check has failed.
             checked.as_mut().map(|checked| std::mem::replace(checked, now))
         };
         let failure = match timeout(CHECK_DEADLINE, frozen_at(frozen.sources.namespace(), &path)).await {

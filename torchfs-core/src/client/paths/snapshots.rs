@@ -68,7 +68,7 @@ impl Client {
     /// - `Conflict` while an upgraded cluster counts its files
     /// - `Io` if writes below the directory were discarded, until [`Client::sync`] has reported that
     /// - `TooLarge` if the token or the cluster has too many snapshots or builds; `Conflict` if the build is cancelled
-    /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build goes on.
+    /// - `Timeout` after an hour behind other snapshots, or ten minutes without progress. The build continues.
     pub async fn create_snapshot<F>(&self, path: impl AsPath<F>, label: &str) -> Result<SnapshotInfo> {
         self.create_snapshot_with(path, label, |_| {}).await
     }

@@ -75,7 +75,7 @@ async fn a_replaced_file_keeps_its_readers_links_attributes_and_versions() {
 }
 
 #[tokio::test]
-async fn an_exclusive_lock_goes_on_protecting_a_replaced_file() {
+async fn an_exclusive_lock_continues_protecting_a_replaced_file() {
     let (client, other) = clients().await;
     client.write_file("/count", "1").await.expect("writes");
     let open = async |client| OpenOptions::new().write(true).open(client, "/count").await.expect("opens");

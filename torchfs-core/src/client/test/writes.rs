@@ -125,7 +125,7 @@ async fn abandoned_stripes_are_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_stripes_are_sent_while_the_writer_goes_on() {
+async fn full_stripes_are_sent_while_the_writer_continues() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;
     let data = pattern(4, 33 * MIB);

@@ -291,7 +291,7 @@ impl QueueReplay<'_> {
         Ok(ReplayOutcome { inode: Some(ReplayedInode { ctime, ..(&now).into() }), omission })
     }
 
-    /// Attributes are not data that a marker stands for. So a conflict leaves them out, and the replay goes on.
+    /// Attributes are not data that a marker stands for. So a conflict leaves them out, and the replay continues.
     async fn set_attr(&self, change: &QueuedChange, own: &AttrChange) -> Result<ReplayOutcome> {
         let (saved, expected) = (&change.attr, self.expected(&change.attr));
         let omitted = |why| Ok(ReplayOutcome { inode: None, omission: Some(why) });

@@ -1,9 +1,9 @@
-//! Multiplies slices in GF(2^8) with the vector instructions that this x86-64 processor has.
+//! Multiplies slices in GF(2^8) with the vector instructions that this x86-64 CPU has.
 //!
 //! A product is the sum of the products of a byte's two halves. Each half has 16 values, so one shuffle looks up a whole
 //! vector of them.
 //!
-//! Safety: a function with `target_feature` is called only after the processor has reported that feature. Vectors and
+//! Safety: a function with `target_feature` is called only after the CPU has reported that feature. Vectors and
 //! byte arrays of the same size are converted by value, and every bit pattern is valid for both.
 
 #![expect(unsafe_code, reason = "instructions that are chosen at run time; the proof is above")]
@@ -23,13 +23,13 @@ static HALVES: LazyLock<[[__m128i; 2]; 256]> = LazyLock::new(|| {
 });
 
 /// Stores the products of `factor` and `input` in `output`, or adds them to it. Returns the number of bytes done: all
-/// whole vectors, or none on a processor without SSSE3.
+/// whole vectors, or none on a CPU without SSSE3.
 pub(super) fn multiply_vectors<const ADD: bool>(factor: u8, input: &[u8], output: &mut [u8]) -> usize {
     if is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has AVX2.
+        // SAFETY: the CPU has AVX2.
         unsafe { with_avx2::<ADD>(factor, input, output) }
     } else if is_x86_feature_detected!("ssse3") {
-        // SAFETY: the processor has SSSE3.
+        // SAFETY: the CPU has SSSE3.
         unsafe { with_ssse3::<ADD>(factor, input, output) }
     } else {
         0
@@ -116,7 +116,7 @@ mod tests {
         for (_, store, add) in sets.into_iter().filter(|(is_present, ..)| *is_present) {
             for factor in 2..=255 {
                 let (mut stored, mut added) = (vec![0x5a; input.len()], vec![0x5a; input.len()]);
-                // SAFETY: the processor has the instructions.
+                // SAFETY: the CPU has the instructions.
                 let done = unsafe { [store(factor, &input, &mut stored), add(factor, &input, &mut added)] };
                 assert_eq!((done, &stored[256..], &added[256..]), ([256; 2], &[0x5a; 7][..], &[0x5a; 7][..]));
                 for at in 0..256 {

@@ -206,7 +206,7 @@ impl Sequential {
     }
 
     fn follow(&mut self, place: u64) {
-        match self.readers.iter().position(|reader| reader.goes_on_at(place)) {
+        match self.readers.iter().position(|reader| reader.continues_at(place)) {
             Some(at) => {
                 let mut reader = self.readers.remove(at);
                 reader.crossed += u32::from(self.begins_directory(reader.head + 1..place + 1));
@@ -269,7 +269,7 @@ impl Sequential {
 impl SequentialReader {
     /// Whether an open continues this reader: a file that was requested for it, or one near its last open. The
     /// tolerance grows with the length of its run.
-    fn goes_on_at(&self, place: u64) -> bool {
+    fn continues_at(&self, place: u64) -> bool {
         let tolerated = u64::from(1 + self.run / 8);
         let behind = tolerated.min(u64::from(self.run));
         let ahead = tolerated.max(self.requested_to.saturating_sub(self.head + 1));

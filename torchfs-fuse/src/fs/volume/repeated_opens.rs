@@ -1,7 +1,7 @@
 //! [`RepeatedOpens`]: the threads whose open(2) has got ESTALE, so that the kernel looks its path up again.
 //!
 //! The kernel may still have the name of a file that another client has just replaced. It repeats a call only once, and a
-//! file without a name can be opened through /proc. So the second attempt always goes on.
+//! file without a name can be opened through /proc. So the second attempt always continues.
 
 use crate::fs::caller::Caller;
 use parking_lot::Mutex;

@@ -150,7 +150,7 @@ async fn the_root_is_not_invalidated_before_the_kernel_has_its_attributes() {
 }
 
 #[tokio::test]
-async fn the_open_of_a_replaced_file_is_sent_back_once_and_its_readers_go_on() {
+async fn the_open_of_a_replaced_file_is_sent_back_once_and_its_readers_continue() {
     let (volume, _, other) = mount().await;
     let ino = other.write_file("/model", "old").await.expect("written").ino;
     let open =

@@ -43,7 +43,7 @@ pub(super) fn oldest(builds: &RunningBuilds) -> Option<(u64, u64)> {
 }
 
 impl StripeHold {
-    /// The stripe with which a release goes on.
+    /// The stripe with which a release continues.
     pub(super) fn releasing(self) -> Option<StripeId> {
         match self {
             StripeHold::Off | StripeHold::On => None,

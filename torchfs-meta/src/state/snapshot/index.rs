@@ -100,7 +100,7 @@ fn retire(tx: &mut Tx<'_>, number: u64, ino: InodeId, since: Timestamp) -> TxRes
     tx.put(keys::orphan(since, ino), &())
 }
 
-/// Queues the index of one token for collection, or all. Their readers can go on until then.
+/// Queues the index of one token for collection, or all. Their readers can continue until then.
 pub(super) fn remove(tx: &mut Tx<'_>, times: EntryTimes, number: u64, of_token: Option<TokenId>) -> TxResult<()> {
     let is_removed = |index: &SnapshotIndexRecord| of_token.is_none() || index.only_for == of_token;
     let (removed, kept): (Vec<_>, Vec<_>) = of_snapshot(tx, number)?.into_iter().partition(is_removed);

@@ -156,7 +156,7 @@ fn new_hardware_costs_no_health_no_space_and_no_deleted_file() {
             assert_eq!(run.shards_on_disks(), 6 * run.written_files as u64);
         }
 
-        // What is promised fits with the whole tolerance. Deleted files may give way to it.
+        // What is promised fits with the whole tolerance. Deleted files may be reclaimed for it.
         let promised = run.free_files().await;
         run.write(promised * 85 / 100).await;
         assert_eq!(run.fleet.health().await.findings.crowded_stripes(), Some(0));
@@ -187,7 +187,7 @@ fn a_tolerance_that_an_administrator_sets_outlasts_the_leader_and_status_names_i
             "{summary}"
         );
 
-        // The small machines fill first, and then their deleted files give way.
+        // The small machines fill first, and then their deleted files are reclaimed.
         let random = StdRng::seed_from_u64(seed());
         let mut run = GrowingFleet {
             fleet,
