@@ -1,7 +1,8 @@
-//! Tables of files with their versions and locations. They spare batches and orders a metadata request per file.
+//! In-memory tables of files with their versions and locations. They save batches and orders a metadata request per
+//! file.
 //!
-//! A `file_table` has many files, and a `file` one. A `file_listing` follows the changes of a table, and a `catalog` makes
-//! it the dataset of the cache.
+//! A [`file_table`] has many files, and [`mod@file`] describes a single one. A [`file_listing`] keeps a table
+//! consistent with later changes, and a [`catalog`] presents one to the disk cache as its dataset.
 
 pub(super) mod catalog;
 pub(super) mod file;
