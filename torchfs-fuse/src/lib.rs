@@ -77,7 +77,7 @@ const RESEND_TIME: Duration = Duration::from_secs(60);
 /// which drops the releases of files that were just closed, and when a waiting program is killed. Both are harmless.
 pub const LOG_FILTER: &str = "fuser=error,fuser::reply=off";
 
-/// Default of [`MountOptions::unmount_timeout`].
+/// Default of [`MountOptions::unmount_patience`].
 pub const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of a mount.
@@ -105,7 +105,7 @@ pub struct MountOptions {
     pub local_locks: bool,
     /// How long an unmount waits for a cluster that does not answer. Writes that are not stored by then are saved for
     /// `torchfs recover`.
-    pub unmount_timeout: Duration,
+    pub unmount_patience: Duration,
 }
 
 impl Default for MountOptions {
@@ -119,7 +119,7 @@ impl Default for MountOptions {
             kernel_ttl: Duration::from_secs(1),
             commit_interval: Duration::from_secs(5),
             local_locks: false,
-            unmount_timeout: UNMOUNT_TIMEOUT,
+            unmount_patience: UNMOUNT_TIMEOUT,
         }
     }
 }
@@ -244,7 +244,7 @@ fn start(
         ended,
         tasks,
         volume,
-        unmount_timeout: options.unmount_timeout,
+        unmount_timeout: options.unmount_patience,
         failure: Arc::default(),
         is_served: CancellationToken::new(),
     };
@@ -350,7 +350,7 @@ impl MountSession {
     }
 
     /// Returns after the file system is unmounted and all operations in flight are done. If the cluster does not answer
-    /// in [time](MountOptions::unmount_timeout), writes that are not stored are saved for `torchfs recover`.
+    /// in [time](MountOptions::unmount_patience), writes that are not stored are saved for `torchfs recover`.
     /// Fails if the connection to the kernel or to the cluster has failed.
     pub async fn wait(&self) -> Result<()> {
         let mut ended = self.ended.clone();

@@ -127,6 +127,7 @@ impl MetaStore for FakeMeta {
             MetaQuery::StripeRecords(stripes) => Ok(QueryReply::StripeRecords(vec![None; stripes.len()])),
             MetaQuery::ShardMoves(_) => Ok(QueryReply::ShardMoves(Vec::new())),
             MetaQuery::ShardHashes(shards) => Ok(QueryReply::ShardHashes(vec![None; shards.len()])),
+            MetaQuery::Feature(query) => Err(Error::new(ErrorKind::Unsupported, format!("{query:?}"))),
             other => panic!("{other:?}"),
         }
     }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use torchfs_core::{NodeId, Result, StripeId};
 use torchfs_protocol::meta::{MetaSession, NodeState, StripeCondition, StripeSpread};
 
-/// Stripes that were written without the node hold it while repair restores them. Repair looks every five seconds.
+/// Stripes that were written without the node hold it while repair rebuilds their shards. Repair looks every five seconds.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node is ready when it is up, and has once since its start seen its own stripes fully redundant, and the others able to

@@ -40,13 +40,20 @@ impl<T: Debug, E: Debug> ReleasedBytes<T, E> {
         });
     }
 
-    /// [`ReleasedBytes::check`] for values that have another encoding now. That must decode to the same value.
+    /// [`ReleasedBytes::check`] for values whose encoding has changed at one place, in at most so many recorded bytes. The new
+    /// encoding must decode to the same value.
     ///
     /// # Panics
-    /// If the decoding has changed.
-    pub fn check_decoding(&self, examples: impl FnOnce() -> Vec<T>) {
+    /// If the decoding has changed, or more of the encoding.
+    pub fn check_changed(&self, changed_bytes_max: usize, examples: impl FnOnce() -> Vec<T>) {
         self.check_lines(&[], examples, |digits, value| {
-            let decoded = (self.decode)(&(self.encode)(value)).expect(digits);
+            let old = from_hex(digits);
+            let new = (self.encode)(value);
+            let same_before = old.iter().zip(&new).take_while(|(old, new)| old == new).count();
+            let same_after = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
+            assert!(same_before + same_after + changed_bytes_max >= old.len(), "{digits} is now {}", to_hex(&new));
+
+            let decoded = (self.decode)(&new).expect(digits);
             assert_eq!(format!("{decoded:?}"), format!("{value:?}"), "{}", self.name);
         });
     }

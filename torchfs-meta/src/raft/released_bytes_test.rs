@@ -40,7 +40,8 @@ fn commands_in_log_entries() {
         proposal.expect("encodes").encoded.to_vec()
     };
     let decode = |bytes: &[u8]| Proposal { encoded: Bytes::copy_from_slice(bytes) }.decode_with_sender();
-    ReleasedBytes { name: "log_commands", encode, decode }.check_decoding(|| {
+    // Only the tags of the operations differ. The longest are those of a deferred operation in a batch.
+    ReleasedBytes { name: "log_commands", encode, decode }.check_changed(13, || {
         let mut contents = variants::<ProposalContent>();
         let (time, wall, (token, author), command) = contents[0].clone();
         for sender in [(None, None), (token, None), (None, author)] {

@@ -265,8 +265,7 @@ pub(super) fn set_write_back(tx: &mut Tx<'_>, ino: InodeId, write_back: Option<b
     WRITE_BACK.set(tx, ino, write_back)
 }
 
-/// See [`FeatureQuery::WriteBack`](torchfs_protocol::meta::FeatureQuery::WriteBack). It is off for an unknown inode:
-/// `NotFound` is the answer of releases without write-back.
+/// See [`FeatureQuery::WriteBack`](torchfs_protocol::meta::FeatureQuery::WriteBack). It is off for an unknown inode.
 pub(super) fn setting(tx: &Tx<'_>, ino: InodeId) -> TxResult<WriteBackSetting> {
     let mut setting = WriteBackSetting::default();
     setting.is_used = WRITE_BACK.table(tx)?.into_values().any(|is_on| is_on);

@@ -21,6 +21,7 @@ impl FileHash {
     /// Only files of these sizes have one.
     pub const FILE_BYTES: RangeInclusive<u64> = 1024..=PACK_BYTES_MAX;
 
+    /// The hash of a whole file.
     pub fn of(content: &[u8]) -> FileHash {
         let (whole, rest) = content.split_at(content.len() - content.len() % LANES_BYTES.end());
         let (mut hasher, mut padded) = (blake3::Hasher::new(), [0; *LANES_BYTES.end()]);
@@ -60,6 +61,7 @@ impl FileHashes {
         FileHashes(rows.into())
     }
 
+    /// The number of files in the table.
     pub fn files(&self) -> usize {
         self.0.len().div_ceil(ROW_BYTES)
     }

@@ -3,6 +3,8 @@
 //! The encoding depends on the order of the variants, so append new ones. A variant may contain other operations only if
 //! its decoder limits the depth.
 
+#![expect(missing_docs, reason = "messages of the wire: a comment would repeat the name")]
+
 use super::allocation_op::AllocationOp;
 use super::deferred_op::DeferredOp;
 use super::delegation::DelegationId;
@@ -108,18 +110,20 @@ impl FeatureOp {
                 CLUSTER_RULES
             }
             FeatureOp::CountEntries(_) | FeatureOp::RecoverScope(..) | FeatureOp::Allocation(_) => LEADER_RULES,
-            FeatureOp::Snapshot(op) => {
-                let adds_records = matches!(
-                    op,
-                    SnapshotOp::Begin { .. }
-                        | SnapshotOp::BeginWith { .. }
-                        | SnapshotOp::SetHashes(_)
-                        | SnapshotOp::AddIndex { .. }
-                        | SnapshotOp::RenewIndex { .. }
-                );
-                let usual = if op.is_for_administrators() { CLUSTER_RULES } else { UNBATCHED_RULES };
-                OpRules { is_public: op.is_public(), adds_records, ..usual }
-            }
+            FeatureOp::Snapshot(op) => match op {
+                SnapshotOp::Begin { .. }
+                | SnapshotOp::BeginWith { .. }
+                | SnapshotOp::SetHashes(_)
+                | SnapshotOp::AddIndex { .. }
+                | SnapshotOp::RenewIndex { .. } => OpRules { adds_records: true, ..UNBATCHED_RULES },
+                SnapshotOp::Remove { .. }
+                | SnapshotOp::SetDigest { .. }
+                | SnapshotOp::Cancel(_)
+                | SnapshotOp::RemoveIndex { .. }
+                | SnapshotOp::SetProtection { is_protected: true, .. } => UNBATCHED_RULES,
+                SnapshotOp::SetProtection { is_protected: false, .. } => CLUSTER_RULES,
+                SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_) => LEADER_RULES,
+            },
             FeatureOp::Maintenance(op) => match op {
                 MaintenanceOp::NoteCopy { .. } => OpRules { adds_records: true, ..FILE_RULES },
                 MaintenanceOp::ClaimParity { .. } => {
@@ -130,7 +134,9 @@ impl FeatureOp {
                 | MaintenanceOp::ExpireForwards
                 | MaintenanceOp::StoreTolerances(_)
                 | MaintenanceOp::NoteEarlyExpiry(_) => LEADER_RULES,
-                _ => CLUSTER_RULES,
+                MaintenanceOp::HoldRepair { .. } | MaintenanceOp::SetRepairRate(_) | MaintenanceOp::SetTolerance(_) => {
+                    CLUSTER_RULES
+                }
             },
         }
     }

@@ -1,4 +1,4 @@
-//! The operations and queries with which a cluster is looked after. All need format level 11 or later.
+//! The operations and queries with which a cluster is looked after.
 //!
 //! The encodings depend on the order of the variants, so append new ones.
 

@@ -167,7 +167,8 @@ pub enum MetaOp {
     /// `Conflict` if a stripe would be lost.
     RemoveNode(NodeId),
     /// Reports that a storage node has read shards that were reported as damaged or missing, and that they are good.
-    /// Answers `Done`. Other shards are ignored. Only for releases without [`MetaOp::ReportHashes`].
+    /// Answers `Done`. Other shards are ignored. Only old logs have it: the leader accepts
+    /// [`MetaOp::ReportHashes`] instead.
     ReportGoodShards(Vec<ShardId>),
     /// A [`MetaOp::Commit`] that fails with `Stale`, without a change, if the file has another version.
     CommitIfVersion {

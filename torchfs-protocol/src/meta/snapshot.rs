@@ -259,14 +259,6 @@ pub enum FrozenPart {
 }
 
 impl SnapshotOp {
-    pub(super) fn is_public(&self) -> bool {
-        !matches!(self, SnapshotOp::Build { .. } | SnapshotOp::Clean | SnapshotOp::Clear(_))
-    }
-
-    pub(super) fn is_for_administrators(&self) -> bool {
-        !self.is_public() || matches!(self, SnapshotOp::SetProtection { is_protected: false, .. })
-    }
-
     /// Makes the token of the connection the maker of a new snapshot, whatever the client has sent.
     pub(super) fn set_maker(&mut self, token: Option<TokenId>) {
         match self {

@@ -88,7 +88,7 @@ fn uncommitted_stripes_of_a_team_are_limited_and_freed() {
         let admin = cluster.file_client().await;
         let (a, b) = (Team::new(&cluster, &admin, "/a").await, Team::new(&cluster, &admin, "/b").await);
 
-        // A client that continues gives up what was refused or dropped, while another upload is open.
+        // A client that keeps running gives up what was refused or dropped, while another upload is open.
         let client = b.client(&cluster).await;
         let begin_upload = async |path| {
             let mut upload = client.upload(path, UploadOptions::default()).await.expect("begins");

@@ -287,7 +287,7 @@ fn mount_options(args: &MountArgs, setup: &MountSetup) -> MountOptions {
         allow_other: args.allow_other().unwrap_or(default.allow_other && args.url().is_none()),
         commit_interval: args.commit_interval().unwrap_or(default.commit_interval),
         local_locks: args.has_local_locks(),
-        unmount_timeout: args.unmount_timeout(),
+        unmount_patience: args.unmount_timeout(),
         ..default
     }
 }

@@ -72,7 +72,7 @@ async fn check_storage(client: &Client, RoomNeed { profile, unsent_bytes, .. }: 
     }
     let status = client.meta().status().await?;
     let is_known = status.stores.iter().all(|store| store.load.is_some() && store.record.state != NodeState::Down);
-    // Deleted files are reclaimed. What snapshots keep may be too, because one may just have been removed.
+    // Deleted files are reclaimed. What snapshots keep may be reclaimed too, because one may just have been removed.
     let files_bytes = status.stored_bytes.saturating_sub(client.meta().snapshot_totals().await?.kept_bytes);
     let free = space.capacity_bytes.saturating_sub(files_bytes.min(space.used_bytes));
     if needed <= free || !is_known || status.stores.is_empty() {

@@ -1,4 +1,4 @@
-//! A client that continues frees the stripes that no commit will name.
+//! A client that keeps running frees the stripes that no commit will name.
 
 use super::pattern;
 use crate::client::{Client, UploadOptions};

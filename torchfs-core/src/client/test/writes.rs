@@ -33,7 +33,7 @@ async fn a_file_comes_back_to_another_client_after_its_commit_and_not_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_file_costs_two_changes_and_no_query() {
+async fn a_new_file_costs_two_changes_and_a_query_for_room() {
     let rig = ClientRig::new().await;
     let client = rig.client().await;
     rig.take_meta_requests();
@@ -44,7 +44,7 @@ async fn a_new_file_costs_two_changes_and_no_query() {
     assert_eq!(file.read_at(0, 10).await.expect("read"), "");
     file.write_at(0, pattern(1, 12_000)).await.expect("written");
     file.commit().await.expect("committed");
-    assert_eq!(rig.take_meta_requests(), (2, 0));
+    assert_eq!(rig.take_meta_requests(), (2, 1));
     // An existing file with content is not treated as new.
     let again = client.vfs().create_inode(InodeId::ROOT, name, inode, IfExists::Keep).await.expect("opened");
     assert_eq!(again.read_at(0, 20_000).await.expect("read"), pattern(1, 12_000));

@@ -12,7 +12,9 @@ use futures::future::BoxFuture;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
-use torchfs_protocol::meta::{DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, OpReply, RESERVED_INODES};
+use torchfs_protocol::meta::{
+    DELEGATED_DEPTH_MAX, DELEGATION_PARTS_MAX, DeferredOp, FeatureOp, OpReply, RESERVED_INODES,
+};
 use torchfs_protocol::settings::META_ATTEMPT_DEADLINE;
 
 /// Pause after a return that metadata has not confirmed.
