@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use torchfs_core::stripe::StripeIo;
 use torchfs_core::{ClusterId, Error, ErrorKind, MapVersion, NodeId, NodeUuid, Result, ShardId, StripeId};
 use torchfs_protocol::checksum::block_checksums;
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{
     Allocate, Allocation, ClusterMap, Command, FORMAT_LEVEL, Heartbeat, HeartbeatReply, MetaOp, MetaQuery, MetaRequest,
     MetaResponse, MetaSession, MetaStore, NodeRecord, NodeShard, NodeState, OpReply, OpenFilesReport, QueryReply,

@@ -88,6 +88,7 @@ impl RecordRows {
         &self.files.versions
     }
 
+    /// An estimate of the memory that it takes.
     pub fn memory_bytes(&self) -> usize {
         let files = &self.files.versions;
         let paths: usize = files.iter().map(|(path, _)| path.bytes().len()).sum();

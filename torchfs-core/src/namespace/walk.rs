@@ -52,16 +52,19 @@ impl TreeRoot {
         TreeRoot { ino, has_frozen: true, has_staged: true }
     }
 
+    /// Also includes snapshots.
     #[must_use]
     pub fn with_snapshots(self) -> Self {
         TreeRoot { has_frozen: true, ..self }
     }
 
+    /// Also includes unfinished work under a staging name.
     #[must_use]
     pub fn with_staged(self) -> Self {
         TreeRoot { has_staged: true, ..self }
     }
 
+    /// Whether the entry belongs to the tree.
     pub fn includes(self, entry: &DirEntry) -> bool {
         // Nothing in a snapshot is unfinished, whatever its name.
         if entry.attr.is_frozen() {

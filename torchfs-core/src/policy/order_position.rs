@@ -16,6 +16,7 @@ pub struct OrderPosition {
 }
 
 impl OrderPosition {
+    /// A turn has at least one file.
     pub fn new(order: Option<OrderName>, place: u64, turn_files: u64, drift_files: u64) -> OrderPosition {
         OrderPosition { order, place, turn_files: turn_files.max(1), drift_files }
     }

@@ -88,8 +88,8 @@ impl MetaStore for FakeMeta {
                 let nodes = self.nodes.iter().map(record).collect();
                 Ok(QueryReply::Map(ClusterMap { cluster: ClusterId(1), version: MapVersion(1), nodes }))
             }
-            MetaQuery::Feature(query)
-                if let FeatureQuery::Maintenance(MaintenanceQuery::StripeFates(stripes)) = &*query =>
+            MetaQuery::Feature(ref query)
+                if let FeatureQuery::Maintenance(MaintenanceQuery::StripeFates(stripes)) = &**query =>
             {
                 let fate = |id| StripeFate { condition: self.condition(id), forwards: Vec::new(), targets: Vec::new() };
                 let fates = stripes.iter().map(|(id, _)| fate(*id)).collect();

@@ -11,6 +11,7 @@ use torchfs_meta::MetaSettings;
 use torchfs_meta::kv::{END, KeyValue};
 use torchfs_meta::raft::Compaction;
 use torchfs_protocol::layout::{Extent, Profile, Stripe, StripeShape};
+use torchfs_protocol::meta::maintenance::ChangeAuthor;
 use torchfs_protocol::meta::{
     Allocate, ChangedObject, Command, ContentChange, FileLock, IfExists, InternalOp, LockAction, LockMode, LockOwner,
     MetaOp, MetaQuery, MetaSession, MetaStore, NewInode, NewKind, NodeState, OpReply, RenameMode, SetTime, Timestamp,
@@ -122,8 +123,9 @@ fn followers_name_the_leader_and_do_nothing() {
         for (_, follower) in cluster.nodes.iter().filter(|(id, _)| **id != leader) {
             let service = follower.service();
             let rmdir = MetaOp::Rmdir { parent: ROOT, name: name("a") };
+            let author = ChangeAuthor { token: None, client: String::new() };
             let refused = [
-                service.apply(command(rmdir)).await.expect_err("not the leader"),
+                service.apply(author, command(rmdir)).await.expect_err("not the leader"),
                 service.query(MetaQuery::Attr(ROOT)).await.expect_err("not the leader"),
             ];
             for fault in refused {

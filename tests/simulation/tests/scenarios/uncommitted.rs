@@ -18,9 +18,8 @@ use torchfs_meta::MetaSettings;
 use torchfs_meta::state::StandaloneMetaStore;
 use torchfs_protocol::ClusterId;
 use torchfs_protocol::meta::{
-    Allocate, Allocation, Command, ContentChange, FORMAT_LEVEL, FeatureAnswer, FeatureQuery, Heartbeat, HeartbeatReply,
-    IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind, QueryReply,
-    Quota, Watch, WatchAnswer,
+    Allocate, Allocation, Command, ContentChange, FORMAT_LEVEL, Heartbeat, HeartbeatReply, IfExists, InternalOp,
+    MetaOp, MetaQuery, MetaRequest, MetaResponse, MetaStore, NewInode, NewKind, QueryReply, Quota, Watch, WatchAnswer,
 };
 use torchfs_protocol::rpc::join;
 use torchfs_protocol::security::{

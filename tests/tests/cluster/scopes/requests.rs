@@ -16,11 +16,11 @@ use torchfs_protocol::group::{CacheNodeId, CacheNodeService, GroupAnswer, GroupR
 use torchfs_protocol::meta::maintenance::{MaintenanceAnswer, MaintenanceOp, MaintenanceQuery};
 use torchfs_protocol::meta::publish::{ExpectedDirectory, FailedSave, PublishOp};
 use torchfs_protocol::meta::{
-    Allocate, Allocation, AllocationOp, Attr, AttrChange, BuildStep, Command, ContentChange, ContentHash, DeferredOp,
-    FeatureAnswer, FeatureOp, FeatureQuery, Heartbeat, HeartbeatReply, IfExists, InternalOp, LeaseRequest, LockAction,
-    MembersRequest, MetaOp, MetaQuery, MetaResponse, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord,
-    OpenFilesReport, OriginId, OriginObject, OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode,
-    SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch, WatchAnswer, XattrMode, XattrName,
+    Allocate, AllocationOp, Attr, AttrChange, BuildStep, ContentChange, ContentHash, DeferredOp, FeatureAnswer,
+    FeatureOp, FeatureQuery, Heartbeat, IfExists, InternalOp, LeaseRequest, LockAction, MembersRequest, MetaOp,
+    MetaQuery, MetaStore, NewInode, NewKind, NodeLoad, NodeRecord, OpenFilesReport, OriginId, OriginObject,
+    OriginObjectId, OriginRecord, QueryReply, Quota, RenameMode, SnapshotAnswer, SnapshotOp, SnapshotQuery, Watch,
+    XattrMode, XattrName,
 };
 use torchfs_protocol::rpc::{
     Introduction, MetaClient, MetaRpcRequest, PeerInfo, PeerKind, cache_groups, connect_group, peer_report_of, renew,
@@ -464,7 +464,7 @@ fn new_token() -> NewToken {
 }
 
 fn feature_operations(at: &Target, context: &RowContext<'_>) -> Vec<(Rule, Request)> {
-    use FeatureOp::{Added, Publish, Snapshot};
+    use FeatureOp::{Deferred, Publish, Snapshot};
     let (parent, root, delegation) = (at.directory, at.snapshot_root, DELEGATION);
     let origin = OriginRecord::new(format!("http://{}/other/", context.node.addr), "");
     let (source, label, parent_path) = (Some(name(at.marker)), "v2".to_owned(), at.path.to_owned());
@@ -710,7 +710,7 @@ async fn call(holder: &TokenHolder, addr: &str, request: MetaRpcRequest) -> Resu
         // A new client asks for the level before this query.
         MetaRpcRequest::FormatLevel {} => {
             let store = MetaClient::connect(addrs, endpoint.clone()).await?;
-            store.query_feature(FeatureQuery::TokenDescriptions).await.map(Answer::of)
+            store.query(FeatureQuery::TokenDescriptions.into()).await.map(Answer::of)
         }
         MetaRpcRequest::Introduce { info } => {
             let introduction = Introduction::new(info.clone());

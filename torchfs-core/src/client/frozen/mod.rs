@@ -101,6 +101,7 @@ impl FoundIndex {
 }
 
 impl FrozenDirectory {
+    /// The inode of the directory.
     pub fn ino(&self) -> InodeId {
         self.ino
     }

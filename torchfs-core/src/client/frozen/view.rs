@@ -103,6 +103,7 @@ impl DatasetView {
         (self.view.count, self.view.bytes)
     }
 
+    /// The groups of its rows, in order.
     pub fn groups(&self) -> &[RowGroup] {
         &self.view.groups
     }

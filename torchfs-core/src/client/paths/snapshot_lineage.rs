@@ -27,6 +27,7 @@ impl SnapshotLineage {
         XattrName::new("user.torchfs.content.digest.lineage")
     }
 
+    /// The value of the attribute.
     pub fn encode(&self) -> Vec<u8> {
         format!("{} {} {}", Hash::from(self.digest), self.originals.join(","), self.label).into_bytes()
     }

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use std::ops::Range;
 use torchfs_protocol::meta::{
-    Attr, AttrChange, ContentChange, DeferredOp, DelegationId, FileKind, IfExists, MetaOp, MetaQuery, MetaRequest,
-    Name, NewInode, NewKind, OpReply, RESERVED_INODES, RenameMode, SequenceStep, Timestamp,
+    Attr, AttrChange, ContentChange, DeferredOp, DelegationId, FeatureQuery, FileKind, IfExists, MetaOp, MetaQuery,
+    MetaRequest, Name, NewInode, NewKind, OpReply, RESERVED_INODES, RenameMode, SequenceStep, Timestamp,
 };
 use torchfs_protocol::{ClientId, ErrorKind, InodeId, Result, Version};
 

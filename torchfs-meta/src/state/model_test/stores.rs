@@ -4,7 +4,6 @@ use super::operations::{origin, register, simple_op, start, transaction};
 use crate::kv::Durability;
 use crate::kv::memory::MemoryKv;
 use crate::state::{StandaloneMetaStore, delegations, fsck};
-use futures::FutureExt;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +11,7 @@ use torchfs_protocol::layout::Profile;
 use torchfs_protocol::meta::memory::MemoryMeta;
 use torchfs_protocol::meta::{
     Command, DeferredOp, FeatureQuery, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery,
-    MetaRequest, MetaResponse, MetaStore, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp,
+    MetaRequest, MetaResponse, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp,
     WRITE_BACK_INODE,
 };
 use torchfs_protocol::{ClientId, ClusterId, ErrorKind, InodeId, RequestId, Result, StripeId};

@@ -19,8 +19,8 @@ use torchfs_protocol::layout::Extent;
 use torchfs_protocol::meta::{
     Attr, AttrChange, BuildStep, Command, ContentChange, DeferredOp, DirEntry, FROZEN_VERSION, FeatureAnswer,
     FeatureOp, FeatureQuery, FileKind, IfExists, InternalOp, MetaOp, MetaQuery, MetaRequest, MetaResponse, Name,
-    NewInode, NewKind, OriginObject, OriginRecord, QueryReply, Quota, SnapshotAnswer, SnapshotInfo, SnapshotOp,
-    SnapshotQuery, SnapshotState, SnapshotTotals, XattrMode, XattrName,
+    NewInode, NewKind, OpReply, OriginObject, OriginRecord, QueryReply, Quota, SnapshotAnswer, SnapshotInfo,
+    SnapshotOp, SnapshotQuery, SnapshotState, SnapshotTotals, XattrMode, XattrName,
 };
 use torchfs_protocol::{Error, ErrorKind, InodeId, Result, StripeId};
 
