@@ -10,6 +10,7 @@
 
 use crate::client_activity::ClientActivity;
 use crate::kv::KvRead;
+use crate::propose::check_migrated;
 use crate::service::MetadataServer;
 use crate::state;
 use std::sync::Arc;
@@ -21,10 +22,13 @@ use torchfs_protocol::meta::{DROPPED_AGE, FeatureOp, InternalOp, NodeRecord, Nod
 use torchfs_protocol::rpc::MetaFault;
 use torchfs_protocol::settings::UNLINKED_REPORT_DEADLINE;
 use torchfs_protocol::{ClientId, ClusterId, InodeId, Result};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 /// Time between two runs. It is short because founding a cluster waits for the next run.
 const RUN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause between warnings about a format level that cannot be raised.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time between two searches for the uncommitted stripes of revoked tokens and silent clients.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,6 +59,8 @@ pub struct LeaderTasks {
     leading_since: Option<Instant>,
     /// When the last run confirmed that this node still leads.
     last_run: Instant,
+    /// When this node last logged that it cannot raise the format level.
+    last_warning: Option<Instant>,
     collected: Option<Instant>,
     /// When a search last found no expired allocations.
     allocations_expired: Instant,
@@ -77,6 +83,7 @@ impl LeaderTasks {
             term: None,
             last_run: Instant::now(),
             leading_since: None,
+            last_warning: None,
             collected: None,
             allocations_expired: Instant::now(),
             client_expiry: None,
@@ -124,7 +131,7 @@ impl LeaderTasks {
         // Every run must read the cluster clock, because it counts from reading to reading.
         let now = self.server.proposer.cluster_time();
         // This fails while clients are not served, also without a quorum. The leader cannot tell then which are silent.
-        self.server.raise_format_level().await?;
+        self.server.raise_format_level().await.inspect_err(|_| self.warn_unless_migrated())?;
         self.discount_own_delay(term);
         self.server.client_activity.lock().listen(Instant::now(), RUN_GAP_MAX);
         if self.server.state.cluster().borrow().is_none() {
@@ -134,6 +141,8 @@ impl LeaderTasks {
         self.server.set_up_access().await?;
         self.count_stripes().await?;
         self.count_entries().await?;
+        // The process may also have stood still during the tasks above.
+        self.discount_own_delay(term);
         self.mark_silent_nodes_down(term).await?;
         self.promote_member().await?;
         self.reserve_stripe_ids(term).await?;
@@ -144,6 +153,17 @@ impl LeaderTasks {
         self.server.reclaim_versions(term, self.knows_open_files()).await?;
         self.collect_dropped(now).await?;
         self.collect_garbage(now).await
+    }
+
+    /// Repeats the reason for which this leader serves nobody, if that is the format level.
+    fn warn_unless_migrated(&mut self) {
+        if self.server.state.cluster().borrow().is_some()
+            && let Err(error) = check_migrated(&self.server.state)
+            && self.last_warning.max(self.leading_since).is_some_and(|last| last.elapsed() >= WARNING_INTERVAL)
+        {
+            warn!("{error}");
+            self.last_warning = Some(Instant::now());
+        }
     }
 
     /// Lets a metadata node vote that was added and has caught up.

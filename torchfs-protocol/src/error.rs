@@ -116,7 +116,7 @@ impl ErrorKind {
     }
 }
 
-/// Tells failures of one [`ErrorKind`] apart. Earlier releases cannot decode a new kind, so a new failure is a new detail.
+/// Tells failures of one [`ErrorKind`] apart. A peer of 0.7 cannot decode a new kind, so a new failure is a new detail.
 /// Only the extended service of metadata sends it; other peers get the kind and the text. The encoding depends on the
 /// order of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,6 +19,7 @@ VALUES = {
     "--encryption": ["remote", "always", "never"],
     "--keep-deleted": ["0", "30m", "12h", "7d", "inherit"],
     "--cache-size": ["0", "200G", "10GiB", "50%"],
+    "--format-level": ["13"],
     "--memory": ["512M", "2G"],
     "--speed": ["2x", "max"],
     "--zip-encoding": ["cp932"],

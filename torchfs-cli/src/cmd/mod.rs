@@ -249,7 +249,7 @@ fn default_log(cli: &Cli) -> String {
         // All nodes of a cluster on one machine start together, so their certificates and elections are no news.
         CliCommand::Up(args) if args.listen.is_none() => {
             "warn,torchfs=info,openraft=error,tarpc=error,torchfs_store=warn,torchfs_meta::certificates=warn,\
-             torchfs_meta::leader_tasks=warn,torchfs_meta::raft::joining=warn"
+             torchfs_meta::leader_tasks=warn,torchfs_meta::migration=warn,torchfs_meta::raft::joining=warn"
         }
         command if command.is_server() => "warn,torchfs=info,openraft=error,tarpc=error",
         _ => "warn,openraft=error,tarpc=error",

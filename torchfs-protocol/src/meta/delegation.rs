@@ -3,7 +3,6 @@
 //! A delegation gives one client the exclusive use of the names in some directories, and of some new inode numbers.
 //! Requests of other clients for these names wait until the holder has returned it.
 
-use super::query::MetaQuery;
 use super::types::{Attr, Timestamp};
 use crate::holder_waits::UNKNOWN_HOLDER;
 use crate::ids::InodeId;
@@ -118,12 +117,5 @@ impl fmt::Display for DelegationHolder {
             (None, None) => f.write_str("a client")?,
         }
         if host.is_empty() { write!(f, " on {addr}") } else { write!(f, " on {} ({addr})", printable(host.as_bytes())) }
-    }
-}
-
-impl MetaQuery {
-    /// Whether the query reads names, so that it waits for delegations.
-    pub fn reads_names(&self) -> bool {
-        matches!(self, MetaQuery::Lookup { .. } | MetaQuery::List { .. } | MetaQuery::Resolve { .. })
     }
 }

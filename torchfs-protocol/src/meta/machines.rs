@@ -31,7 +31,7 @@ pub struct MachineHealth {
 /// How the stripes of files are spread over machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StripeSpread {
-    /// The machine failures that the weakest readable stripe survives. `None` without stripes, and from release 0.4 also if
+    /// The machine failures that the weakest readable stripe survives. `None` without stripes, and also if
     /// machines lower no tolerance.
     pub failures_tolerated: Option<u32>,
     /// Whole stripes that would survive more failures of machines or racks if their shards were spread.

@@ -355,7 +355,7 @@ pub struct PeerLoad {
     pub age_seconds: u64,
     /// To the leader, which counts them over about ten seconds.
     pub requests_per_second: u64,
-    /// `None` before its first report. Earlier releases send none.
+    /// `None` before its first report.
     pub usage: Option<PeerUsage>,
 }
 

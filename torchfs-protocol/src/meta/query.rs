@@ -225,6 +225,11 @@ impl MetaQuery {
         if let MetaQuery::Feature(query) = self { Some(query) } else { None }
     }
 
+    /// Whether the query reads names, so that it waits for delegations.
+    pub fn reads_names(&self) -> bool {
+        matches!(self, MetaQuery::Lookup { .. } | MetaQuery::List { .. } | MetaQuery::Resolve { .. })
+    }
+
     /// The client whose delegations the query does not wait for.
     pub fn sender(&self) -> Option<ClientId> {
         if let Some(FeatureQuery::Names { holder, .. }) = self.feature() { Some(*holder) } else { None }

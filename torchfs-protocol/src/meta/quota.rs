@@ -88,7 +88,7 @@ pub struct QuotaUsage {
     /// What counts against [`Quota::files`].
     pub files: u64,
     /// Its snapshots. `None` until all metadata nodes are upgraded, and if the client may not read the directory.
-    // It comes with a query of its own, because release 0.3 has fixed the encoding.
+    // It comes with a query of its own, because the encoding of the others is fixed.
     #[serde(skip)]
     pub snapshots: Option<SnapshotUsage>,
 }

@@ -115,7 +115,7 @@ pub struct SnapshotInfo {
     pub added_bytes: u64,
     /// The BLAKE3 hash of its manifest, once a client has computed it.
     pub digest: Option<[u8; 32]>,
-    // The encoding of release 0.3 has no further fields, so `SnapshotQuery::Details` asks for them.
+    // The encoding is fixed and has no further fields, so `SnapshotQuery::Details` asks for them.
     /// The text that its maker gave it, or an empty one. It may have control characters.
     #[serde(skip)]
     pub message: String,

@@ -13,7 +13,7 @@ pub(super) fn is_unsupported(version: &str) -> bool {
 
 pub(super) fn unsupported_release(peer: &str) -> Error {
     let (major, minor) = RELEASE_MIN;
-    let message = format!("{peer} runs a release that is too old: upgrade it to {major}.{minor} first");
+    let message = format!("{peer} runs a release that is too old: upgrade it to {major}.{minor} or later");
     Error::new(ErrorKind::Protocol, message)
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use torchfs_core::{ClientId, Error, ErrorKind, InodeId, Result, WriteBackStats};
 use torchfs_meta::kv::KvRead;
 use torchfs_meta::state;
-use torchfs_protocol::meta::{Attr, DirEntry, FileKind, MetaQuery, QueryReply, WRITE_BACK_INODE};
+use torchfs_protocol::meta::{Attr, DirEntry, FeatureAnswer, FeatureQuery, FileKind, MetaQuery, QueryReply};
 use torchfs_protocol::settings::LIST_ENTRIES_MAX;
 
 /// The directory with write-back, and one without.
@@ -246,8 +246,11 @@ impl Ledger {
         let mut answer = state::query(view, &list);
         for holder in &self.processes {
             if answer.is_err() {
-                let path = postcard::to_vec(&(holder, &list)).expect("a query has an encoding");
-                answer = state::query(view, &MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false });
+                let query = FeatureQuery::Names { holder: *holder, query: list.clone() };
+                answer = state::query_feature(view, None, &query).map(|answer| match answer {
+                    FeatureAnswer::Names(reply) => reply,
+                    other => other.into(),
+                });
             }
         }
         match answer? {

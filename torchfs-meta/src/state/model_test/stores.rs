@@ -12,7 +12,6 @@ use torchfs_protocol::meta::memory::MemoryMeta;
 use torchfs_protocol::meta::{
     Command, DeferredOp, FeatureQuery, FileLock, InternalOp, Listing, LockMode, LockOwner, MetaOp, MetaQuery,
     MetaRequest, MetaResponse, Name, OpReply, OriginObjectId, QueryReply, RETENTION_DEFAULT, Timestamp,
-    WRITE_BACK_INODE,
 };
 use torchfs_protocol::{ClientId, ClusterId, ErrorKind, InodeId, RequestId, Result, StripeId};
 
@@ -134,8 +133,7 @@ impl ComparedStores {
 
     /// Sends a query for names as a client that may hold a delegation.
     pub fn ask_as(&mut self, client: ClientId, query: MetaQuery) {
-        let path = postcard::to_vec(&(client, &query)).expect("encodes");
-        let answer = self.ask(MetaQuery::Resolve { from: WRITE_BACK_INODE, path, follow: false });
+        let answer = self.ask(FeatureQuery::Names { holder: client, query: query.clone() }.into());
         self.outcomes.count(&variant(&query), &answer);
     }
 

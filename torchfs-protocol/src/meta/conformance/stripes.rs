@@ -84,7 +84,7 @@ pub(super) async fn hashes(case: Case) {
     let stripe = case.stripe(1000).await;
     case.meta.commit(file, lay(&stripe, 0, 500)).await.expect("commits");
     let without = Stripe { hashes: Vec::new(), ..stripe.clone() };
-    case.meta.commit(other, lay(&without, 0, 500)).await.expect("the same stripe, sent by an earlier release");
+    case.meta.commit(other, lay(&without, 0, 500)).await.expect("the same stripe without hashes");
     for file in [file, other] {
         assert_eq!(case.meta.open(file).await.expect("opens").1.stripes, std::slice::from_ref(&stripe));
     }

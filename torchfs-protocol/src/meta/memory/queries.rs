@@ -144,12 +144,12 @@ impl NamespaceModel {
         Some((inode.version, found.map(|(name, value)| (name.clone(), value.clone())).collect()))
     }
 
-    /// A file follows its directory, while it has one.
+    /// A file follows the directory of its latest name, while that exists.
     fn content_profile(&self, ino: InodeId) -> Result<Profile> {
         let inode = self.inode(ino)?;
         let last_directory = Some(inode.parent).filter(|parent| self.directories.contains_key(parent));
         let source = match inode.kind.kind() {
-            FileKind::File => self.directory_of(ino).or(last_directory).unwrap_or(ino),
+            FileKind::File => last_directory.or_else(|| self.directory_of(ino)).unwrap_or(ino),
             _ => ino,
         };
         self.profile(source).map(|(profile, _)| profile)

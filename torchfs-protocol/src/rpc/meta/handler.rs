@@ -124,6 +124,27 @@ fn is_urgent_change(request: &MetaRequest) -> bool {
     !request.ops().is_empty() && request.ops().iter().all(keeps_cluster_running)
 }
 
+/// Whether `torchfs status` needs the query. Operators need the status most when the leader is overloaded.
+fn is_part_of_status(query: &MetaQuery) -> bool {
+    use MetaQuery::{BadShards, Health, Repair, RetainedTotals, Security, Status};
+    matches!(query, Status | Health | BadShards | Repair | RetainedTotals | Security)
+}
+
+/// As [`is_part_of_status`].
+fn is_feature_of_status(query: &FeatureQuery) -> bool {
+    use FeatureQuery::{Holders, Machines, Maintenance, OriginTotals, TokenDescriptions, UnhashedStripes};
+    use MaintenanceQuery::{EarlyExpiry, Overview, Peers, Tolerance};
+    matches!(
+        query,
+        Holders
+            | Machines
+            | OriginTotals
+            | TokenDescriptions
+            | UnhashedStripes
+            | Maintenance(Overview | Tolerance | EarlyExpiry | Peers)
+    )
+}
+
 fn is_failure(fault: &MetaFault) -> bool {
     matches!(fault, MetaFault::Failed(error) if is_metadata_failure(error))
 }
@@ -234,7 +255,7 @@ impl RequestHandler for MetaHandler {
             MetaMessage::New(ExtendedRpcRequest::Join(_)) => return true,
             // Cache nodes would expire under load, when storage needs them most.
             MetaMessage::New(ExtendedRpcRequest::Groups(_)) => return true,
-            MetaMessage::New(ExtendedRpcRequest::Query(_)) => return false,
+            MetaMessage::New(ExtendedRpcRequest::Query(query)) => return is_feature_of_status(query),
         };
         match request {
             MetaRpcRequest::Heartbeat { .. }
@@ -246,7 +267,7 @@ impl RequestHandler for MetaHandler {
             | MetaRpcRequest::Join { .. }
             | MetaRpcRequest::ChangeMembers { .. } => true,
             MetaRpcRequest::Query { query } | MetaRpcRequest::QueryWithHashes { query } => {
-                matches!(query, MetaQuery::Status | MetaQuery::Health | MetaQuery::ShardMoves(_))
+                is_part_of_status(query) || matches!(query, MetaQuery::ShardMoves(_))
             }
             MetaRpcRequest::Apply { unused } | MetaRpcRequest::Peers { unused } => match *unused {},
             MetaRpcRequest::Allocate { .. } => false,
