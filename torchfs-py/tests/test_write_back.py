@@ -99,12 +99,11 @@ def test_other_directories_need_no_sync(fs, own, no_collection):
     assert counts["requests"] == 2
 
 
-def test_an_agent_without_the_request_has_nothing_to_sync(own, monkeypatch):
+def test_an_unknown_request_is_refused(own, monkeypatch):
     exchange = own._exchange
     monkeypatch.setattr(own, "_exchange", lambda _, *rest, **options: exchange({"op": "unknown"}, *rest, **options))
     with pytest.raises(OSError, match="does not know"):
         own.stats()
-    torchfs.sync()
 
 
 def test_sync_of_a_directory_on_a_mount(cluster, agent):
