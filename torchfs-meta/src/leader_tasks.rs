@@ -155,7 +155,7 @@ impl LeaderTasks {
         self.collect_garbage(now).await
     }
 
-    /// Repeats the reason for which this leader serves nobody, if that is the format level.
+    /// Logs a warning periodically while a low format level keeps this leader from serving clients.
     fn warn_unless_migrated(&mut self) {
         if self.server.state.cluster().borrow().is_some()
             && let Err(error) = check_migrated(&self.server.state)

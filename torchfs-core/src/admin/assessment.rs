@@ -319,7 +319,8 @@ pub(super) fn nodes_for_large_writes(profile: Profile) -> usize {
 
 /// The headline counts the failures that stored files survive. Writes may stop earlier.
 fn blocked_writes_warning(findings: &HealthFindings) -> Option<String> {
-    let (profile, tolerated) = (findings.profile, findings.health.storage.failures_tolerated);
+    let profile = findings.profile;
+    let tolerated = findings.health.storage.failures_tolerated;
     let up = nodes_up(&findings.status);
     let least = nodes_for_large_writes(profile);
     let failures = up.checked_sub(least)? + 1;

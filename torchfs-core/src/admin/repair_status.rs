@@ -149,7 +149,8 @@ impl RepairDeadline {
         if left < self.left {
             *self = RepairDeadline { left, since: Instant::now() };
         }
-        let (idle, unplaceable) = (self.since.elapsed(), repair.homeless_shards);
+        let idle = self.since.elapsed();
+        let unplaceable = repair.homeless_shards;
         if idle > BLOCKED_TIMEOUT && unplaceable > 0 && unplaceable >= repair.waiting_shards {
             return Err(Error::new(ErrorKind::Unavailable, unplaceable_text(repair)));
         }

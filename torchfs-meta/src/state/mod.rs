@@ -209,7 +209,7 @@ pub fn apply(view: &dyn KvRead, times: EntryTimes, command: &Command) -> Result<
     apply_from(view, times, (None, None), command)
 }
 
-/// [`apply`] within the scope of a token, and with the author whom the versions that the command ends remember.
+/// [`apply`] within the scope of a token. If the command replaces or deletes files, their versions record its author.
 pub(crate) fn apply_from(
     view: &dyn KvRead,
     times: EntryTimes,

@@ -1,4 +1,4 @@
-//! Queries for a full cluster: which inodes nobody can restore, and whose earlier versions are reclaimed.
+//! Queries for a full cluster: the inodes that cannot be restored, and the earlier versions to reclaim.
 
 use super::record::{InodeBody, VersionRecord};
 use super::tx::{Tx, TxResult, decode};

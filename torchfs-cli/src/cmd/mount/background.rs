@@ -114,7 +114,8 @@ fn spawn(
     command.args(args.memory().map(|size| format!("--memory={size}")));
     command.args(args.group().flags());
     command.args(args.read_buffer_bytes().map(|bytes| format!("-oread_buffers={bytes}")));
-    let (retry_timeout, unmount_timeout) = (args.retry_timeout(), args.unmount_timeout().as_secs());
+    let retry_timeout = args.retry_timeout();
+    let unmount_timeout = args.unmount_timeout().as_secs();
     if retry_timeout < Duration::MAX {
         command.arg(format!("-osoft,timeo={}", retry_timeout.as_secs()));
     }

@@ -23,7 +23,8 @@ pub async fn run(socket: &Path, stop: &mut StopSignals) -> CommandResult {
     // The socket of a killed holder.
     let _ = std::fs::remove_file(socket);
     let listener = at_path(socket, LinkListener::bind).io(|| format!("listen on {}", socket.display()))?;
-    let (mut handover, mut descriptors) = (HandoverState::default(), NamedDescriptors::new());
+    let mut handover = HandoverState::default();
+    let mut descriptors = NamedDescriptors::new();
     let (mut keeper, mut alone_since, mut absence_max) = (None::<Link>, Instant::now(), ABSENCE_MAX);
     loop {
         let is_holding = handover.setup.is_some();

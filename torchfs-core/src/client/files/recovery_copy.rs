@@ -24,7 +24,8 @@ impl File {
         };
         // Recovery may need these stripes, so this client must not delete them when it ends.
         self.client.stripes().keep_for_recovery(&stripes_of(&pieces));
-        let (store, staging) = (recovery.clone(), self.client.inner.writing.staging.clone());
+        let store = recovery.clone();
+        let staging = self.client.inner.writing.staging.clone();
         let saved = blocking(move || {
             let saved = store.save(&staging, record, &pieces)?;
             before.map_or(Ok(()), |before| store.remove(&before.id))?;
