@@ -111,7 +111,7 @@ impl Client {
     /// The state of the cluster and the redundancy of its files.
     ///
     /// # Errors
-    /// If metadata does not answer, or runs a release without this request.
+    /// `Unavailable`.
     pub async fn health(&self) -> Result<Health> {
         self.meta().health().await
     }
