@@ -205,6 +205,9 @@ impl<C> ResidencyEngine<C> {
         self.file_bytes += u128::from(file.bytes);
         self.files.insert(file.key, resident);
         self.eviction.note(CacheEvent::Added(file.key));
+        if is_pinned {
+            self.eviction.set_evictable(file.key, false);
+        }
         let next_use = self.orders.next_use(file.key, Some(file.bytes));
         if next_use != NextUse::Unknown {
             self.eviction.note(CacheEvent::NextUse(file.key, next_use));
@@ -221,11 +224,15 @@ impl<C> ResidencyEngine<C> {
         Some(resident)
     }
 
-    /// Changes a file and keeps [`Usage`] in step.
+    /// Changes a file, and keeps [`Usage`] and the eviction policy in step.
     fn change<T>(&mut self, key: FileKey, change: impl FnOnce(&mut Resident<C>) -> T) -> Option<T> {
         let resident = self.files.get_mut(&key)?;
         let before = resident.usage();
+        let was_evictable = resident.is_evictable();
         let result = change(resident);
+        if resident.is_evictable() != was_evictable {
+            self.eviction.set_evictable(key, !was_evictable);
+        }
         let usage = self.usage.combine(resident.usage(), |sum, part| sum + part);
         self.usage = usage.combine(before, |sum, part| sum - part);
         Some(result)
@@ -299,7 +306,7 @@ impl<C> ResidencyEngine<C> {
         self.eviction.victim(&|key| self.is_unevictable(key))
     }
 
-    /// The next so many victims. One search passes the files in use once.
+    /// The next so many victims.
     pub(crate) fn next_victims(&self, count: usize) -> Vec<FileKey> {
         self.eviction.candidates().filter(|&key| !self.is_unevictable(key)).take(count).collect()
     }

@@ -159,3 +159,26 @@ fn a_file_stays_while_its_decoder_opens_it_again() {
     }
     assert!(misses <= 8, "{misses}");
 }
+
+#[test]
+fn a_search_for_victims_passes_no_file_that_is_in_use_or_pinned() {
+    for eviction in EvictionKind::ALL {
+        let mut cache = ResidencyEngine::new(u64::MAX, eviction.policy(), Prefetch::Schedule, PinSet::Unknown);
+        let keys: Vec<FileKey> = (0..1000).map(|number| file(number, 1).key).collect();
+        let (protected, free) = keys.split_at(990);
+        (0..1000).for_each(|number| cache.insert(file(number, 1), InsertCause::Read, ()));
+        let (held, pinned) = protected.split_at(500);
+        let before = cache.next_victims(usize::MAX);
+
+        held.iter().for_each(|&key| cache.hold(key));
+        pinned.iter().for_each(|&key| cache.pin_found(key));
+        let mut candidates: Vec<FileKey> = cache.eviction.candidates().collect();
+        candidates.sort_unstable();
+        assert_eq!(candidates, free, "{eviction}");
+
+        held.iter().for_each(|&key| _ = cache.release(key));
+        cache.set_pins(PinSet::default());
+        pinned.iter().for_each(|&key| cache.update_pin(key));
+        assert_eq!(cache.next_victims(usize::MAX), before, "{eviction}: each returns to its position");
+    }
+}

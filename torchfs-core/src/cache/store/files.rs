@@ -23,7 +23,7 @@ use torchfs_protocol::serial::SerialGuard;
 /// An entry takes memory for its whole length. So ranges get no further entries once all are this many times the limit.
 const SPARSENESS_MAX: u64 = 256;
 
-/// A search for victims passes all files that wait for the disk, so each further one of a group takes twice as many.
+/// The victims of a group's first search. Each further one takes twice as many, because a policy may keep spared files in front.
 const VICTIMS_FIRST: usize = 16;
 
 #[derive(Debug)]
@@ -134,7 +134,12 @@ impl FileSpace<'_> {
     }
 
     fn hold(&mut self, entry: Arc<CacheEntry>) -> Arc<EntryHold> {
-        self.index.hold(&entry);
+        // Thousands of small files wait for their fetches. A search for parts of open files must not pass them all.
+        if entry.len > SMALL_FILE_BYTES_MAX {
+            self.index.hold(&entry);
+        } else {
+            self.index.residency.hold(entry.key);
+        }
         let hold = Arc::new(EntryHold::new(self.shared.clone(), entry));
         self.holds.insert(hold.entry.key, hold.clone());
         hold

@@ -42,7 +42,13 @@ fn history(policy: &mut dyn EvictionPolicy, seed: u64) -> Vec<Option<FileKey>> {
             // Each place belongs to one entry.
             2 => policy.note(CacheEvent::NextUse(key, NextUse::At(step * 20 + key.ino.0))),
             3 => policy.note(CacheEvent::NextUse(key, [NextUse::Read, NextUse::Unknown][random.random_range(0..2)])),
-            4 if protected.remove(&key) || protected.insert(key) => {}
+            4 if held.contains(&key) => {
+                let is_evictable = protected.remove(&key);
+                if !is_evictable {
+                    protected.insert(key);
+                }
+                policy.set_evictable(key, is_evictable);
+            }
             5 if held.len() > 12 => remove(policy, &mut held, &protected),
             _ => policy.note(CacheEvent::Used(key)),
         }
@@ -55,8 +61,14 @@ fn history(policy: &mut dyn EvictionPolicy, seed: u64) -> Vec<Option<FileKey>> {
             "there is a victim whenever one exists"
         );
         let candidates: Vec<FileKey> = policy.candidates().collect();
-        assert_eq!(candidates.len(), held.len(), "each entry is a candidate once");
-        assert_eq!(candidates.into_iter().collect::<BTreeSet<_>>(), held, "the candidates are what is there");
+        let distinct: BTreeSet<FileKey> = candidates.iter().copied().collect();
+        assert_eq!(candidates.len(), distinct.len(), "no entry is a candidate twice");
+        assert_eq!(&distinct | &protected, held, "the candidates are what is there, at least if it is evictable");
+        if let Some(victim) = victim {
+            policy.set_evictable(victim, false);
+            policy.set_evictable(victim, true);
+            assert!(policy.candidates().eq(candidates), "a file that was in use returns to its position");
+        }
         victims.push(victim);
     }
     victims

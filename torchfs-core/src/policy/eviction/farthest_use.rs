@@ -35,6 +35,10 @@ impl EvictionPolicy for Belady {
         }
     }
 
+    fn set_evictable(&mut self, file: FileKey, is_evictable: bool) {
+        self.0.set_evictable(file, is_evictable);
+    }
+
     fn candidates(&self) -> Box<dyn Iterator<Item = FileKey> + '_> {
         self.0.keys()
     }

@@ -51,7 +51,8 @@ pub enum NextUse {
 ///
 /// # Contract for implementors
 /// Pure: decisions depend on the events only. The candidates are the files that were added and not removed since, each
-/// once. Choosing one does not remove it: [`CacheEvent::Removed`] follows.
+/// once. Those that are [not evictable](Self::set_evictable) may be left out. Choosing one does not remove it:
+/// [`CacheEvent::Removed`] follows.
 ///
 /// [`CacheBuilder::eviction_with`](crate::cache::CacheBuilder::eviction_with) takes an implementation, and `conformance::run` tests it.
 pub trait EvictionPolicy: Debug + Send {
@@ -61,7 +62,12 @@ pub trait EvictionPolicy: Debug + Send {
     /// Records an event.
     fn note(&mut self, event: CacheEvent);
 
-    /// All files, in the order in which they should leave.
+    /// A file is now in use or pinned, or no longer is. An added file is evictable. This does not change its rank.
+    ///
+    /// If a policy keeps such files among its candidates, each search for a victim may pass all of them.
+    fn set_evictable(&mut self, _file: FileKey, _is_evictable: bool) {}
+
+    /// The files, in the order in which they should leave.
     fn candidates(&self) -> Box<dyn Iterator<Item = FileKey> + '_>;
 
     /// Whether candidates are ordered by their next use: unknown ones, read ones, then the others, the furthest first.
@@ -166,6 +172,7 @@ impl FromStr for EvictionKind {
 #[derive(Debug, Default)]
 struct EvictionQueue {
     places: FxHashMap<FileKey, QueuePosition>,
+    /// Only the evictable files. The others keep their positions, and return to them.
     keys: BTreeSet<(QueuePosition, FileKey)>,
     moves: u64,
 }
@@ -192,10 +199,20 @@ impl EvictionQueue {
 
     /// Inserts a file. While plans change, two files may have the same number for a moment.
     fn place(&mut self, rank: u64, number: u64, key: FileKey) {
-        self.remove(key);
         let place = QueuePosition { rank, number };
-        self.places.insert(key, place);
-        self.keys.insert((place, key));
+        let is_evictable = self.places.insert(key, place).is_none_or(|former| self.keys.remove(&(former, key)));
+        if is_evictable {
+            self.keys.insert((place, key));
+        }
+    }
+
+    fn set_evictable(&mut self, key: FileKey, is_evictable: bool) {
+        let Some(&place) = self.places.get(&key) else { return };
+        if is_evictable {
+            self.keys.insert((place, key));
+        } else {
+            self.keys.remove(&(place, key));
+        }
     }
 
     fn rank(&self, key: FileKey) -> Option<u64> {
