@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use torchfs_protocol::metrics::{CACHE_DISK_DISABLED, CACHE_DISK_FAILURES, InstanceCounter};
 use watchdog::RunningCalls;
+pub(super) use watchdog::excusing_wait;
 
 /// So many failures within this time disable a disk.
 const FAILURES_MAX: usize = 16;

@@ -114,7 +114,7 @@ pub(crate) use readahead::ReadBuffers;
 pub use readers::{AnsweredRequest, Bottleneck, ReaderTime};
 pub(crate) use reading::{UncachedFile, whole_bytes_max};
 pub(crate) use store::{AdmissionPriority, DatasetDemand, WantedRange};
-pub(crate) use unnamed::{EpochReads, with_caller};
+pub(crate) use unnamed::{EpochReads, caller, with_caller};
 pub use warm::{CacheCoverage, Warming};
 
 // For the front ends of this workspace.
@@ -364,7 +364,7 @@ fn unwritten_units(bytes: usize) -> u32 {
 #[derive(Debug)]
 struct Index {
     residency: ResidencyEngine<Arc<CacheEntry>>,
-    /// The entries that are held, by name.
+    /// The entries that are held, by name, except small files that only a group holds.
     open: FxHashMap<u64, Arc<CacheEntry>>,
     epochs: Arc<SerialMutex<Epochs>>,
     /// What the orders need that wait in memory, and have no timeline.
@@ -560,7 +560,7 @@ impl Cache {
 
 impl Shared {
     fn index(&self) -> SerialGuard<'_, Index> {
-        self.index.lock()
+        disk_health::excusing_wait(|| self.index.lock())
     }
 
     /// Does work for many files on the index. After each full step, a waiting reader gets the lock.
@@ -569,7 +569,7 @@ impl Shared {
             let mut index = self.index();
             step(&mut index, files);
             if files.len() == FILES_PER_LOCK {
-                index.yield_to_waiter();
+                disk_health::excusing_wait(|| index.yield_to_waiter());
             }
         }
     }

@@ -33,7 +33,8 @@ pub(crate) fn with_caller(work: impl FnOnce()) -> impl FnOnce() {
     move || CALLER.sync_scope(thread, work)
 }
 
-fn caller() -> u32 {
+/// The thread whose request is running, or 0.
+pub(crate) fn caller() -> u32 {
     CALLER.try_with(|thread| *thread).unwrap_or(0)
 }
 

@@ -1,12 +1,14 @@
 //! Detects a disk that hangs, and releases the tasks that wait for it.
 //!
 //! A call to the disk cannot be cancelled, so its thread stays behind. The watchdog is a thread too, because a cache also
-//! works in a runtime without timers. It runs only while there are calls.
+//! works in a runtime without timers. It runs only while there are calls. A call does not age while its thread waits for
+//! the index of the cache.
 
 use super::DiskHealth;
 use crate::error::{Error, ErrorKind, Result};
-use std::collections::BTreeMap;
+use rustc_hash::FxHashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use torchfs_protocol::blocking::blocking;
 
@@ -14,32 +16,53 @@ use torchfs_protocol::blocking::blocking;
 const DEADLINE_TICKS: u64 = 15;
 const TICK: Duration = Duration::from_secs(1);
 
+thread_local! {
+    static WAITS_FOR_LOCK: Arc<AtomicBool> = Arc::default();
+}
+
 #[derive(Debug, Default)]
 pub(super) struct RunningCalls {
-    tick: u64,
-    /// The number of calls by the tick of their start.
-    started: BTreeMap<u64, usize>,
+    by_number: FxHashMap<u64, RunningCall>,
+    next_number: u64,
     has_watchdog: bool,
+}
+
+#[derive(Debug)]
+struct RunningCall {
+    ticks: u64,
+    waits_for_lock: Arc<AtomicBool>,
 }
 
 /// Work on the disk, until this is dropped.
 pub(crate) struct DiskCall {
     health: Arc<DiskHealth>,
-    tick: u64,
+    number: u64,
 }
 
 impl Drop for DiskCall {
     fn drop(&mut self) {
-        self.health.calls.lock().started.entry(self.tick).and_modify(|calls| *calls -= 1);
+        self.health.calls.lock().by_number.remove(&self.number);
     }
+}
+
+/// Takes a lock whose holders never wait for the disk. That time does not count for the calls of this thread.
+pub(in crate::cache) fn excusing_wait<G>(lock: impl FnOnce() -> G) -> G {
+    // A thread that is ending may have dropped its flag.
+    let set = |is_waiting| WAITS_FOR_LOCK.try_with(|flag| flag.store(is_waiting, Relaxed)).ok();
+    set(true);
+    let guard = lock();
+    set(false);
+    guard
 }
 
 impl DiskHealth {
     /// Starts the deadline for work on this thread.
     pub fn begin_call(self: &Arc<Self>) -> DiskCall {
+        let waits_for_lock = WAITS_FOR_LOCK.try_with(Arc::clone).unwrap_or_default();
         let mut calls = self.calls.lock();
-        let tick = calls.tick;
-        *calls.started.entry(tick).or_default() += 1;
+        let number = calls.next_number;
+        calls.next_number += 1;
+        calls.by_number.insert(number, RunningCall { ticks: 0, waits_for_lock });
         if !calls.has_watchdog {
             let health = Arc::downgrade(self);
             let watch = move || {
@@ -53,15 +76,16 @@ impl DiskHealth {
             // After a failure, the next call tries again.
             calls.has_watchdog = std::thread::Builder::new().name("disk-watchdog".to_owned()).spawn(watch).is_ok();
         }
-        DiskCall { health: self.clone(), tick }
+        DiskCall { health: self.clone(), number }
     }
 
     /// Returns whether calls are still running.
     pub(in crate::cache) fn tick(&self) -> bool {
         let mut calls = self.calls.lock();
-        calls.tick += 1;
-        calls.started.retain(|_, calls| *calls > 0);
-        let age = calls.started.first_key_value().map(|(started, _)| calls.tick - started);
+        for call in calls.by_number.values_mut().filter(|call| !call.waits_for_lock.load(Relaxed)) {
+            call.ticks += 1;
+        }
+        let age = calls.by_number.values().map(|call| call.ticks).max();
         calls.has_watchdog = age.is_some();
         drop(calls);
 
@@ -106,5 +130,25 @@ impl DiskHealth {
             work()
         };
         Box::pin(self.unless_hanging(blocking(watched))).await?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_for_the_index_does_not_count_against_the_disk() {
+        let health = DiskHealth::new("cache".into());
+        // The test is the only watchdog.
+        health.calls.lock().has_watchdog = true;
+        let pass_deadline = || (0..=DEADLINE_TICKS).for_each(|_| assert!(health.tick()));
+        let _call = health.begin_call();
+
+        excusing_wait(pass_deadline);
+        assert!(!health.hangs() && health.stats().failures == 0);
+
+        pass_deadline();
+        assert!(health.hangs() && health.stats().failures == 1);
     }
 }
