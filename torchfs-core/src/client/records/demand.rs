@@ -1,6 +1,6 @@
 //! [`OrderDemand`]: gives the disk cache an admission priority for each file, derived from the announced orders.
 //!
-//! A file that an order has yet to fetch ranks highest, and a bitmap for each table tracks those. Other files of a
+//! A file that an order has yet to fetch ranks highest, and bitmaps for each table track those. Other files of a
 //! dataset in use come next, and rank lower if its prefetches go unread. Files of no such dataset, and those that a
 //! whole epoch has skipped, are replaced first. "Admission" in docs/internals/cache.md has the reasons.
 
@@ -10,14 +10,22 @@ use crate::ids::FileKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// A table as one part of an order uses it. It takes one bit for each file.
+/// An epoch names the same files as the others if it leaves out at most this part of them, as `drop_last` does.
+const OMITTED_PART: u64 = 32;
+
+/// A table as one part of an order uses it. It takes two bits for each file.
 #[derive(Debug)]
 pub(super) struct OrderTable {
     pub files: Arc<FileTable>,
     /// Whether other parts of the order may have other files.
     pub is_partial: bool,
-    /// A bit for each file that the part names, and has not fetched whole yet.
-    wanted: Vec<AtomicU64>,
+    epoch: AtomicU64,
+    /// The files that the part names.
+    named: FileBits,
+    /// Those that it has fetched whole.
+    fetched: FileBits,
+    /// Whether the orders on these files together name the same ones in each epoch, as all ranks of a job do.
+    is_recurring: AtomicBool,
     /// Its reader has no use for the other files of the dataset that were last used before this tick.
     used_since: AtomicU64,
     /// If it is partial, any file that was used since this tick may belong to its dataset.
@@ -34,11 +42,13 @@ pub(super) struct OrderTable {
 
 impl OrderTable {
     pub fn new(files: Arc<FileTable>, is_partial: bool) -> Self {
-        let wanted = (0..files.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
         OrderTable {
+            epoch: 0.into(),
+            named: FileBits::new(&files),
+            fetched: FileBits::new(&files),
+            is_recurring: false.into(),
             files,
             is_partial,
-            wanted,
             used_since: 0.into(),
             reading_since: 0.into(),
             previous_began: 0.into(),
@@ -48,33 +58,58 @@ impl OrderTable {
         }
     }
 
+    pub fn set_epoch(&self, epoch: u64) {
+        self.epoch.store(epoch, Relaxed);
+    }
+
     pub fn set_doubted(&self, is_doubted: bool) {
         self.is_doubted.store(is_doubted, Relaxed);
     }
 
     /// Returns whether the file was wanted already.
     pub fn want(&self, number: u32) -> bool {
-        let (word, bit) = self.bit(number);
-        word.fetch_or(bit, Relaxed) & bit != 0
+        self.named.insert(number)
     }
 
     pub fn note_fetched(&self, number: u32) {
-        let (word, bit) = self.bit(number);
-        word.fetch_and(!bit, Relaxed);
+        self.fetched.insert(number);
     }
 
     fn wants(&self, number: u32) -> bool {
-        let (word, bit) = self.bit(number);
-        word.load(Relaxed) & bit != 0 && !self.is_doubted.load(Relaxed)
+        self.named.contains(number) && !self.fetched.contains(number) && !self.is_doubted.load(Relaxed)
+    }
+
+    /// Whether it is worth an eviction to keep its files when an order fetches them in an epoch. If the same files recur, any
+    /// cached one saves a fetch in the next epoch, although the rank that will name it may not have announced that yet.
+    fn gains_from_fetch(&self, epoch: u64) -> bool {
+        !self.is_recurring.load(Relaxed) || self.epoch.load(Relaxed) == epoch
     }
 
     /// The priority of its files that it does not want.
     fn member_priority(&self) -> AdmissionPriority {
         if self.is_doubted.load(Relaxed) { AdmissionPriority::Doubted } else { AdmissionPriority::Idle }
     }
+}
 
-    fn bit(&self, number: u32) -> (&AtomicU64, u64) {
-        (&self.wanted[number as usize / 64], 1 << (number % 64))
+/// A set of the files of a table.
+#[derive(Debug)]
+struct FileBits {
+    words: Vec<AtomicU64>,
+}
+
+impl FileBits {
+    fn new(files: &FileTable) -> Self {
+        FileBits { words: (0..files.sorted().len().div_ceil(64)).map(|_| AtomicU64::new(0)).collect() }
+    }
+
+    /// Returns whether it had the file already.
+    fn insert(&self, number: u32) -> bool {
+        let bit = 1 << (number % 64);
+        self.words[number as usize / 64].fetch_or(bit, Relaxed) & bit != 0
+    }
+
+    fn contains(&self, number: u32) -> bool {
+        self.words[number as usize / 64].load(Relaxed) & (1 << (number % 64)) != 0
     }
 }
 
@@ -131,7 +166,7 @@ impl Footprint {
 /// The tables of all parts of all orders.
 #[derive(Debug, Default)]
 pub(super) struct OrderDemand {
-    /// Sorted by their roots. Those with the same files follow each other.
+    /// Sorted by their roots. Those with the same files follow each other, by their epochs.
     tables: Vec<Arc<OrderTable>>,
     used_since: u64,
 }
@@ -140,8 +175,13 @@ impl OrderDemand {
     pub fn new(mut tables: Vec<Arc<OrderTable>>) -> Self {
         tables.sort_by(|one, other| {
             let by_root = one.files.root().cmp(other.files.root());
-            by_root.then(Arc::as_ptr(&one.files).cmp(&Arc::as_ptr(&other.files)))
+            let by_files = Arc::as_ptr(&one.files).cmp(&Arc::as_ptr(&other.files));
+            by_root.then(by_files).then(one.epoch.load(Relaxed).cmp(&other.epoch.load(Relaxed)))
         });
+        for same in by_files(&tables) {
+            let is_recurring = is_recurring(same);
+            same.iter().for_each(|table| table.is_recurring.store(is_recurring, Relaxed));
+        }
         // A validation keeps its epoch, and must not protect all that was read since its first pass.
         let latest = tables.iter().map(|table| table.previous_began.load(Relaxed)).max().unwrap_or(0);
         let current = tables.iter().filter(|table| table.finished.load(Relaxed) > latest);
@@ -149,16 +189,16 @@ impl OrderDemand {
         OrderDemand { tables, used_since }
     }
 
-    /// Whether a whole file that is being fetched is named again. Only orders of its directory are asked, as a mix may have
-    /// hundreds.
-    pub fn needs_fetched(&self, files: &Arc<FileTable>, number: u32) -> bool {
+    /// Whether a whole file that is being fetched for an epoch is worth more than other files of its dataset. Only orders of
+    /// its directory are asked, as a mix may have hundreds.
+    pub fn needs_fetched(&self, files: &Arc<FileTable>, number: u32, epoch: u64) -> bool {
         let first = self.tables.partition_point(|table| table.files.root() < files.root());
         let end = self.tables.partition_point(|table| table.files.root() <= files.root());
         let is_needed = |same: &[Arc<OrderTable>]| {
             let other = &same[0].files;
             let number =
                 if Arc::ptr_eq(other, files) { Some(number) } else { other.list().index_of(files.file(number).key) };
-            number.is_some_and(|number| same.iter().any(|table| table.wants(number)))
+            number.is_some_and(|number| same.iter().any(|table| table.gains_from_fetch(epoch) && table.wants(number)))
         };
         by_files(&self.tables[first..end]).any(is_needed)
     }
@@ -166,6 +206,23 @@ impl OrderDemand {
 
 fn by_files(tables: &[Arc<OrderTable>]) -> impl Iterator<Item = &[Arc<OrderTable>]> {
     tables.chunk_by(|one, next| Arc::ptr_eq(&one.files, &next.files))
+}
+
+/// Whether unfinished tables of the same files belong to several epochs, of which one names about all files that any does.
+fn is_recurring(same: &[Arc<OrderTable>]) -> bool {
+    let same: Vec<_> = same.iter().filter(|table| table.finished.load(Relaxed) == u64::MAX).cloned().collect();
+    let epochs: Vec<_> = same.chunk_by(|one, next| one.epoch.load(Relaxed) == next.epoch.load(Relaxed)).collect();
+    if epochs.len() < 2 {
+        return false;
+    }
+    let all = named_files(&same);
+    epochs.into_iter().any(|epoch| named_files(epoch) >= all - all / OMITTED_PART)
+}
+
+/// How many different files some tables of the same files name.
+fn named_files(same: &[Arc<OrderTable>]) -> u64 {
+    let union = |word: usize| same.iter().fold(0, |bits, table| bits | table.named.words[word].load(Relaxed));
+    (0..same[0].named.words.len()).map(|word| u64::from(union(word).count_ones())).sum()
 }
 
 impl DatasetDemand for OrderDemand {
@@ -182,7 +239,9 @@ impl DatasetDemand for OrderDemand {
                 if table.is_doubted.load(Relaxed) && used > table.spares_after.load(Relaxed) {
                     guessed = guessed.max(AdmissionPriority::Doubted);
                 }
-                if used < table.used_since.load(Relaxed) {
+                // A group marks its files as fetched before it looks them up in the cache.
+                let is_fetched = number.is_some_and(|number| table.fetched.contains(number));
+                if !is_fetched && used < table.used_since.load(Relaxed) {
                     continue;
                 }
                 if number.is_some() || table.files.may_lack(file) {

@@ -8,10 +8,12 @@
 //! 3. A read is matched by file version, offset and length, and takes its bytes from the [`group`]. That advances the
 //!    window, so reads start the next fetches, and there is no scheduling task.
 //!
-//! Each order has its own lock. If several orders contain a read, it counts for the one that expects it soonest. An
-//! order backs off if its prefetched bytes go unread. Batches name their records exactly, and [`open_files`] matches
-//! the reads of a mount, which do not.
+//! Each order has its own lock. If several orders contain a read, it counts for the one that expects it soonest. A read
+//! that is next in the order of its [caller](callers) looks into no other. An order backs off if its prefetched bytes go
+//! unread. [`batches`] name their records exactly, and [`open_files`] matches the reads of a mount, which do not.
 
+mod batches;
+mod callers;
 mod demand;
 pub(super) mod entries;
 mod fetch;
@@ -25,10 +27,13 @@ mod part;
 mod planner;
 mod slots;
 
+pub(super) use batches::ExpectedRead;
 pub(super) use group::{PrefetchedRecord, WeakRecord};
 pub(super) use open_files::ReadTurn;
 pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
+#[cfg(test)]
+pub(super) use planner::tests::lookups_of_thread;
 
 use crate::cache::{
     AdmissionPriority, Availability, BackoffLedger, BackoffReport, Cache, CachedFile, EpochReach, FileTrial,
@@ -40,6 +45,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::FileKey;
 use crate::policy::prefetch::Prefetch;
 use crate::policy::{DataFile, EpochProgress, OrderName};
+use callers::CallerOrders;
 use demand::{Footprint, OrderDemand, OrderTable};
 use entries::OrderPlace;
 use fetch::{GroupEntry, OrderFetches, RecordFetcher};
@@ -52,7 +58,6 @@ use planner::RecordPlanner;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use torchfs_protocol::serial::SerialMutex;
 
@@ -67,14 +72,12 @@ const NAMES_MAX: usize = 1024;
 /// So many first entries show the kinds of files that a sample has.
 const TRIAL_ENTRIES: u64 = 16;
 
-/// The reads of a batch that take the lock of an order together.
-const READS_PER_LOCK: usize = 256;
-
 /// The orders of a client whose entries wait in memory.
 #[derive(Debug)]
 pub(super) struct RecordOrders {
     /// Only announcing and withdrawing lock it for writing.
     registry: RwLock<OrderRegistry>,
+    callers: CallerOrders,
     fetcher: RecordFetcher,
     ledger: Arc<BackoffLedger>,
     /// For each name, the epoch in which it got the id of its dataset, and that id.
@@ -122,17 +125,6 @@ struct TakenEntry {
     is_declined: bool,
 }
 
-/// What the orders have for a read.
-#[derive(Debug)]
-pub(super) enum ExpectedRead {
-    Prefetched(PrefetchedRecord),
-    /// An order names it, but has not fetched it.
-    Unfetched,
-    /// An order names it, but has backed off.
-    Declined,
-    Unexpected,
-}
-
 pub(super) fn too_many(limit: u64, what: &str) -> Error {
     let message = format!("orders of records may have {limit} {what} in all: announce a part at a time");
     Error::new(ErrorKind::TooLarge, message)
@@ -143,6 +135,7 @@ impl RecordOrders {
     pub fn new(reader: RangeReader, cache: Option<Cache>, buffers: Arc<ReadBuffers>, further_bytes: u64) -> Self {
         RecordOrders {
             registry: RwLock::default(),
+            callers: CallerOrders::default(),
             fetcher: RecordFetcher::new(reader, cache, buffers, further_bytes),
             ledger: Arc::default(),
             dataset_ids: Mutex::default(),
@@ -264,72 +257,6 @@ impl RecordOrders {
         self.registry.read().ranged_file(file)
     }
 
-    /// Counts each read of a batch for the order that expects it soonest, and starts the next fetches.
-    pub fn take(&self, reads: &[(DataFile, Range<u64>)]) -> Vec<ExpectedRead> {
-        let mut taken = vec![None; reads.len()];
-        let registry = self.registry.read();
-        for (reads, taken) in reads.chunks(READS_PER_LOCK).zip(taken.chunks_mut(READS_PER_LOCK)) {
-            // Each further round follows a read that has taken the chosen entry of an order.
-            for _ in 0..registry.orders.len() {
-                if self.take_from_nearest(&registry, reads, taken) {
-                    break;
-                }
-            }
-        }
-        drop(registry);
-
-        self.count(reads.iter().zip(&taken).filter_map(|((file, _), taken)| Some((*file, taken.as_ref()?))));
-        let expected = |taken: Option<TakenEntry>| match taken {
-            Some(taken) if taken.is_declined => ExpectedRead::Declined,
-            Some(taken) => taken.record.map_or(ExpectedRead::Unfetched, ExpectedRead::Prefetched),
-            None => ExpectedRead::Unexpected,
-        };
-        taken.into_iter().map(expected).collect()
-    }
-
-    /// Fills the gaps of `taken`. Returns whether each chosen order still had its entry.
-    fn take_from_nearest(
-        &self,
-        registry: &OrderRegistry,
-        reads: &[(DataFile, Range<u64>)],
-        taken: &mut [Option<TakenEntry>],
-    ) -> bool {
-        let keys: Vec<RecordKey> = reads.iter().map(|(file, range)| RecordKey::new(file.key, range)).collect();
-        let mut nearest: Vec<Option<(u64, usize)>> = vec![None; reads.len()];
-        for (number, order) in registry.orders.values().enumerate() {
-            let order = order.lock();
-            for at in (0..reads.len()).filter(|&at| taken[at].is_none()) {
-                if let Some((_, distance)) = order.planner.find(keys[at])
-                    && nearest[at].is_none_or(|(other, _)| distance < other)
-                {
-                    nearest[at] = Some((distance, number));
-                }
-            }
-        }
-
-        let mut has_all = true;
-        for (number, (name, order)) in registry.orders.iter().enumerate() {
-            let mut own = (0..reads.len()).filter(|&at| nearest[at].is_some_and(|(_, it)| it == number)).peekable();
-            if own.peek().is_none() {
-                continue;
-            }
-            let mut order = order.lock();
-            for at in own {
-                let (file, range) = &reads[at];
-                match order.planner.find(keys[at]) {
-                    Some((_, distance))
-                        if distance > order.planner.drift()
-                            && *range == (0..file.bytes)
-                            && self.is_on_timeline(*file) => {}
-                    Some((place, _)) => taken[at] = order.take(name, keys[at], place),
-                    None => has_all = false,
-                }
-            }
-            self.prefetch_in(registry, &mut order);
-        }
-        has_all
-    }
-
     /// Whether an order of the cache will read a file. That order gets the reads which are out of turn here.
     fn is_on_timeline(&self, file: DataFile) -> bool {
         self.fetcher.cache.as_ref().is_some_and(|cache| cache.is_announced(file.key))
@@ -424,7 +351,7 @@ impl RecordOrders {
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
             let hash = part.entries.hash(at).filter(|_| range == key.range());
-            entries.push(GroupEntry { table, number, range, hash, ranged_file });
+            entries.push(GroupEntry { table, number, epoch: part.epoch, range, hash, ranged_file });
             tallies.push(tally);
         }
 
@@ -462,6 +389,7 @@ impl FollowedOrder {
         let dataset_bytes = part.entries.dataset_bytes_min();
         let first = (0..part.entries.count().min(TRIAL_ENTRIES)).filter_map(|at| part.entries.whole_file(at as usize));
         first.for_each(|file| self.trial.expect(file.bytes));
+        part.entries.tables.iter().for_each(|table| table.set_epoch(epoch));
         self.backoff.withdrawing(|| self.planner.announce(part))?;
         self.is_finished = false;
         self.fits = self.footprint.add(epoch, bytes, now, &self.backoff).max(dataset_bytes) <= room;

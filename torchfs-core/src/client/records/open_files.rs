@@ -14,6 +14,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::ops::Range;
+use torchfs_protocol::serial::SerialGuard;
 
 /// The latest entries that stay: one for each worker, and those that a read-only mount has just stored.
 const RECENT_ENTRIES_MAX: usize = 256;
@@ -124,6 +125,13 @@ impl RecordOrders {
     pub fn take_file(&self, file: DataFile) -> Option<ExpectedOpen> {
         let key = RecordKey::new(file.key, &(0..file.bytes));
         let registry = self.registry.read();
+        if let Some((name, order)) = self.callers.latest().and_then(|name| registry.orders.get_key_value(&name)) {
+            let order = order.lock();
+            if matches!(order.planner.find(key), Some((place, 0)) if !order.planner.is_repeated(key, place)) {
+                return self.open_in(&registry, name, order, file, ReadTurn::Due);
+            }
+        }
+
         let mut expecting = SmallVec::<_, 8>::new();
         for (name, order) in &registry.orders {
             let planner = &order.lock().planner;
@@ -150,19 +158,34 @@ impl RecordOrders {
             }
         }
         expecting.into_iter().find_map(|(is_out_of_turn, _, name, order)| {
-            let mut order = order.lock();
-            let (place, _) = order.planner.find(key)?;
-            let turn = order.planner.part_at(place).map_or(1, |(part, _)| part.turn_records);
-            let position =
-                (!is_out_of_turn).then(|| OrderPosition::new(Some(name.clone()), place, turn, order.planner.drift()));
-            let next = order.planner.part_at(place + 1).and_then(|(part, at)| part.entries.whole_file(at));
-            let taken = order.take_and_keep(name, key, place)?;
-            taken.record.as_ref().inspect(|record| record.tally().note_opened());
-            self.prefetch_in(&registry, &mut order);
-            drop(order);
-            self.count([(file, &taken)]);
-            Some(ExpectedOpen { record: taken.record, next, position })
+            self.callers.set_latest(name);
+            let turn = if is_out_of_turn { ReadTurn::Related } else { ReadTurn::Due };
+            self.open_in(&registry, name, order.lock(), file, turn)
         })
+    }
+
+    /// Takes a whole file from an order, if that still has it.
+    fn open_in(
+        &self,
+        registry: &OrderRegistry,
+        name: &OrderName,
+        mut order: SerialGuard<'_, FollowedOrder>,
+        file: DataFile,
+        turn: ReadTurn,
+    ) -> Option<ExpectedOpen> {
+        let key = RecordKey::new(file.key, &(0..file.bytes));
+        let (place, _) = order.planner.find(key)?;
+        let turn_records = order.planner.part_at(place).map_or(1, |(part, _)| part.turn_records);
+        let position = (turn == ReadTurn::Due)
+            .then(|| OrderPosition::new(Some(name.clone()), place, turn_records, order.planner.drift()));
+        let next = order.planner.part_at(place + 1).and_then(|(part, at)| part.entries.whole_file(at));
+        let taken = order.take_and_keep(name, key, place)?;
+        taken.record.as_ref().inspect(|record| record.tally().note_opened());
+        self.prefetch_in(registry, &mut order);
+        drop(order);
+
+        self.count([(file, &taken)]);
+        Some(ExpectedOpen { record: taken.record, next, position })
     }
 
     /// Notes an unexpected open. A reader may have skipped entries, or have found them in the page cache.

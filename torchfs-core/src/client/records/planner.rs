@@ -6,7 +6,7 @@
 //!
 //! Records are fetched in their order, up to the *prefetch depth* ahead of the reader. Each is coalesced with its
 //! *run*: the records that are stored next to it and are needed within the *coalescing distance*. So a reader that
-//! shuffles within a window gets large sequential reads.
+//! shuffles within a window gets large sequential reads. An order whose records have few such neighbours takes none.
 
 use super::group_size::{GroupSize, ReadVolume};
 use super::neighbours::StoredSequence;
@@ -33,6 +33,12 @@ const LONE_FILE_BYTES_MIN: u64 = 256 << 10;
 /// A run ends after so many neighbours in a row that it cannot take. Other epochs have the same records.
 const SKIPPED_NEIGHBOURS_MAX: usize = 16;
 
+/// From so many records on, their runs are judged.
+const JUDGED_RECORDS: u64 = 256;
+
+/// Runs must add at least this part of their number. A single late neighbour keeps the memory of its whole group.
+const NEIGHBOURS_PART: u64 = 2;
+
 /// Further places are indexed after so many reads. Their lookups in the tables then overlap in the CPU.
 const READS_PER_INDEXING: u64 = 64;
 
@@ -56,6 +62,7 @@ pub(super) struct RecordPlanner<T> {
     /// It has the unoffered places before `sequenced_end`.
     sequence: StoredSequence,
     sequenced_end: u64,
+    runs: RunYield,
     /// All places before this one were offered.
     offered_end: u64,
     /// The position of the reader when places were last indexed.
@@ -65,12 +72,23 @@ pub(super) struct RecordPlanner<T> {
     read: ReadVolume,
 }
 
+/// What runs have added since the epoch began, or since their last pause. The last records of a window add little.
+#[derive(Debug, Default)]
+struct RunYield {
+    /// The records that have begun a run.
+    records: u64,
+    neighbours: u64,
+    /// Places before this one take no neighbours along.
+    paused_end: u64,
+}
+
 impl<T> Default for RecordPlanner<T> {
     fn default() -> Self {
         RecordPlanner {
             follower: OrderFollower::new(RecordSlots::default(), RULES),
             sequence: StoredSequence::default(),
             sequenced_end: 0,
+            runs: RunYield::default(),
             offered_end: 0,
             indexed_at: 0,
             size: GroupSize::new(0, ReadVolume::default(), 0),
@@ -100,6 +118,7 @@ impl<T: Clone> RecordPlanner<T> {
     pub fn begin(&mut self, epoch: u64) {
         self.follower.begin(epoch);
         self.follower.skip_to(epoch);
+        self.runs = RunYield::default();
         self.advance();
     }
 
@@ -146,6 +165,8 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// The first unread place of a record, and how far it is from the reader.
     pub fn find(&self, key: RecordKey) -> Option<(u64, u64)> {
+        #[cfg(test)]
+        tests::LOOKUPS.set(tests::LOOKUPS.get() + 1);
         self.follower.find(key).map(|place| (place, self.follower.distance(place)))
     }
 
@@ -228,11 +249,13 @@ impl<T: Clone> RecordPlanner<T> {
         let (depth_end, depth_bytes) = self.prefetch_depth();
         let first = self.offered_end;
         let end = self.follower.index.places().end.min(depth_end).min(first + self.size.records);
-        let coalesces = self.distance_bytes(first) < self.size.coalescing_bytes;
+        let coalesces = first >= self.runs.paused_end && self.distance_bytes(first) < self.size.coalescing_bytes;
         if coalesces {
             self.extend_sequence(first..end);
         }
 
+        // The neighbours in an epoch that has not begun are limited to its first part.
+        let judged_end = self.follower.unbegun_part().map_or(u64::MAX, |next| next.first);
         let mut room = self.size.bytes;
         let mut group = Vec::with_capacity(end.saturating_sub(first) as usize);
         for place in first..end {
@@ -250,10 +273,25 @@ impl<T: Clone> RecordPlanner<T> {
             room = room.saturating_sub(len);
             let is_whole_file = || self.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
             if coalesces && (len < LONE_FILE_BYTES_MIN || !is_whole_file()) {
+                let before = group.len();
                 self.add_run(place, &mut room, &mut group);
+                if place < judged_end {
+                    self.runs.records += 1;
+                    self.runs.neighbours += (group.len() - before) as u64;
+                }
             }
         }
+        self.judge_runs();
         group
+    }
+
+    /// Pauses runs for one coalescing distance if they save few requests.
+    fn judge_runs(&mut self) {
+        let RunYield { records, neighbours, .. } = self.runs;
+        if records >= JUDGED_RECORDS && neighbours < records / NEIGHBOURS_PART {
+            self.runs = RunYield { paused_end: self.offered_end + COALESCING_RECORDS, ..RunYield::default() };
+            self.forget_sequence();
+        }
     }
 
     /// Lets the sequence find at least the places of a group.
@@ -373,7 +411,10 @@ impl<T: Clone> RecordPlanner<T> {
     /// Drops the slots of withdrawn entries, from a place on.
     fn cut(&mut self, end: u64) {
         self.follower.index.drop_from(end);
-        self.offered_end = self.offered_end.min(end);
+        if self.offered_end > end {
+            self.offered_end = end;
+            self.runs = RunYield::default();
+        }
         if self.sequenced_end > end {
             self.forget_sequence();
         }
@@ -410,4 +451,4 @@ impl<T: Clone> RecordPlanner<T> {
 
 #[cfg(test)]
 #[path = "planner_test.rs"]
-mod tests;
+pub(super) mod tests;

@@ -14,9 +14,19 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
+use std::cell::Cell;
 use std::sync::Arc;
 
 const FILE: FileKey = FileKey::new(7, 1);
+
+thread_local! {
+    pub(super) static LOOKUPS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// How often this thread has searched an order for a record.
+pub(in crate::client) fn lookups_of_thread() -> u64 {
+    LOOKUPS.get()
+}
 
 fn part(epoch: u64, len: u32, offsets: impl IntoIterator<Item = u64>) -> OrderPart {
     let file = BatchFile::listed(Box::default(), DataFile { key: FILE, bytes: 1 << 50 }, None);
@@ -236,6 +246,69 @@ fn records_per_range(share_bytes: u64) -> f64 {
 fn a_window_within_the_coalescing_distance_is_fetched_in_whole_runs() {
     let (coalesced, without) = (records_per_range(512 << 20), records_per_range(PREFETCH_DEPTH_BYTES));
     assert!(coalesced > 20.0 && without < 1.2, "{coalesced} and {without}");
+}
+
+#[test]
+fn each_epoch_of_a_small_dataset_is_fetched_in_long_runs() {
+    const RECORDS: u64 = 20_000;
+    const LEN: u32 = 20_000;
+    let shuffled = |seed| {
+        let mut offsets: Vec<u64> = (0..RECORDS).map(|number| number * u64::from(LEN)).collect();
+        offsets.shuffle(&mut StdRng::seed_from_u64(seed));
+        offsets
+    };
+    let mut planner = with_share(1 << 30);
+    planner.announce(part(0, LEN, shuffled(0))).unwrap();
+    for number in 0..3 {
+        planner.begin(number);
+        let mut ranges = 0;
+        for (place, offset) in (0..).zip(shuffled(number)) {
+            if place == RECORDS / 2 {
+                planner.announce(part(number + 1, LEN, shuffled(number + 1))).unwrap();
+            }
+            for mut group in fetch(&mut planner) {
+                group.sort_unstable();
+                ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count() as u64;
+            }
+            let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+            assert_eq!(planner.take(place).unwrap().1, Some(offset));
+        }
+        assert!(ranges < RECORDS / 2, "epoch {number} has {ranges} ranges");
+    }
+}
+
+/// The most bytes of groups with unread records, while one of eight ranks reads its part of a full shuffle.
+fn group_bytes_max(share_bytes: u64) -> u64 {
+    const LEN: u32 = 12_000;
+    let mut offsets: Vec<u64> = (0..320_000).map(|number| number * u64::from(LEN)).collect();
+    offsets.shuffle(&mut StdRng::seed_from_u64(1));
+    offsets.truncate(40_000);
+    let mut planner = RecordPlanner::<Arc<()>>::default();
+    planner.set_share(share_bytes);
+    planner.announce(part(0, LEN, offsets.clone())).unwrap();
+
+    let mut groups = Vec::new();
+    let mut records_max = 0;
+    for offset in offsets {
+        while planner.due_bytes().is_some() {
+            let memory = Arc::new(());
+            let group = planner.next_group();
+            group.iter().for_each(|&(place, _)| planner.fetching(place, memory.clone()));
+            groups.push((Arc::downgrade(&memory), group.len()));
+            groups.retain(|(memory, _)| memory.strong_count() > 0);
+            records_max = records_max.max(groups.iter().map(|(_, records)| records).sum());
+        }
+        let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+        assert!(planner.take(place).unwrap().1.is_some());
+    }
+    records_max as u64 * u64::from(LEN)
+}
+
+#[test]
+fn a_larger_budget_takes_no_more_memory_for_an_order_with_few_neighbours() {
+    let small = group_bytes_max(PREFETCH_DEPTH_BYTES);
+    let large = group_bytes_max(2 << 30);
+    assert!(large <= small * 5 / 4, "{large} against {small}");
 }
 
 /// The bytes that are fetched before the first read of 2,000 shuffled files, ten in each stripe.

@@ -28,6 +28,7 @@ mod periodic;
 mod publishing;
 mod quotas;
 mod range_orders;
+mod ranks;
 mod recover;
 mod runtimes;
 mod samplers;
