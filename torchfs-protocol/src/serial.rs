@@ -23,6 +23,8 @@ pub struct SerialTime {
     pub nanoseconds: u64,
     /// How often the lock was taken, or the task has run.
     pub count: u64,
+    /// The CPU time of the longest of these.
+    pub longest_nanoseconds: u64,
 }
 
 /// The totals by name. `None` unless they are measured.
@@ -42,6 +44,7 @@ fn record(name: &str, began: Duration) {
     let total = times.entry(name.to_owned()).or_default();
     total.nanoseconds += took.as_nanos() as u64;
     total.count += 1;
+    total.longest_nanoseconds = total.longest_nanoseconds.max(took.as_nanos() as u64);
 }
 
 /// Runs the work of a single task.
