@@ -83,7 +83,8 @@ class RustLoader:
     def running(self, cluster: Any, samples: Samples, cache_kind: str) -> Iterator[FrontEnd]:
         with tempfile.TemporaryDirectory(prefix="cache-") as cache:
             directory, pipe = f"/{samples.sample_bytes}/files", subprocess.PIPE
-            command = [os.environ["RUST_LOADER"], directory, cache_kind, cache, str(samples.cache_bytes), str(jobs.BATCH)]
+            arguments = ["files", directory, cache_kind, cache, samples.cache_bytes, jobs.BATCH, 0, 1]
+            command = [os.environ["RUST_LOADER"], *map(str, arguments)]
             with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=cluster.environment) as process:
                 assert process.stdin and process.stdout
                 self.requests, self.answers = process.stdin, process.stdout

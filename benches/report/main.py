@@ -19,7 +19,7 @@ from pathlib import Path
 import machine
 import plot
 from harness import CACHE, REPOSITORY, end_with_all  # type: ignore[import-not-found,unused-ignore]
-from options import DEFAULT_SYSTEMS, RUST_CACHES, add_flags, parse_flags
+from options import DEFAULT_SYSTEMS, RANK_FRONT_ENDS, RUST_CACHES, add_flags, parse_flags
 
 HERE = Path(__file__).resolve().parent
 # The rows of the section `mounts` that the project's README repeats, beside the worst one.
@@ -61,6 +61,7 @@ JOB_SECTIONS = {
     "restarts": Section("what the journal costs a mount, and the pause after a kill of its server", 1800),
     "index": Section("the start of a job on a snapshot, with a listing and with an index", 4 * 3600),
     "serial": Section("the work of an agent and a mount with eight ranks that more cores cannot share", 1800),
+    "ranks": Section("the cost of a sample for one and eight ranks, with 128,000 and 1.28 million samples", 4 * 3600),
 }
 SECTIONS = {
     **JOB_SECTIONS,
@@ -79,7 +80,7 @@ SECTIONS = {
     "hits": Section("simulated hit rates of the policies", 90),
 }
 # These run only if they are named, and --write leaves them out.
-FOR_MAINTAINERS = ("scale", "serial", "imports", "large_namespace")
+FOR_MAINTAINERS = ("scale", "serial", "ranks", "imports", "large_namespace")
 # These run the Python package of the baseline too.
 WITH_BASELINE_PACKAGE = (
     "checkpoints",
@@ -226,6 +227,8 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
             variables += [f"SERVERS={installed_servers()}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and RUST_CACHES.keys() & (parse_flags().systems or DEFAULT_SYSTEMS):
                 variables.append(f"RUST_LOADER={rust_loader()}")
+        if name == "ranks" and "rust" in (parse_flags().front_ends or RANK_FRONT_ENDS):
+            variables.append(f"RUST_LOADER={rust_loader()}")
         if name == "index":
             variables.append(f"INDEX_GENERATOR={index_generator()}")
         return ["env", *variables, python, *program]

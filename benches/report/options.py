@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 MIB = 1 << 20
@@ -28,6 +29,8 @@ SYSTEMS = {
 RUST_CACHES = {"rust": "private", "rust-shared": "shared"}
 DEFAULT_SYSTEMS = ["torchfs", *RUST_CACHES, "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
 CEILING_ROWS = ("load", "save", "shards", "load-stream", "save-stream", "shards-stream", "load-18")
+RANK_KINDS = ("files", "tar", "lines")
+RANK_FRONT_ENDS = ("url", "mount", "rust")
 NAMESPACE_STEPS = (
     *("unpack", "idle", "sync", "fsck", "backup", "restart", "snapshot"),
     *("remove", "restore", "check", "replace", "put", "lazy"),
@@ -58,16 +61,13 @@ def systems(text: str) -> list[str]:
     return [name for name in SYSTEMS if name in text.split(",")]
 
 
-def ceiling_rows(text: str) -> list[str]:
-    if unknown := [name for name in text.split(",") if name not in CEILING_ROWS]:
-        raise argparse.ArgumentTypeError(f"no row '{unknown[0]}': choose from {', '.join(CEILING_ROWS)}")
-    return text.split(",")
+def some_of(noun: str, choices: Sequence[str]) -> Callable[[str], list[str]]:
+    def parse(text: str) -> list[str]:
+        if unknown := [name for name in text.split(",") if name not in choices]:
+            raise argparse.ArgumentTypeError(f"no {noun} '{unknown[0]}': choose from {', '.join(choices)}")
+        return text.split(",")
 
-
-def namespace_steps(text: str) -> list[str]:
-    if unknown := [name for name in text.split(",") if name not in NAMESPACE_STEPS]:
-        raise argparse.ArgumentTypeError(f"no step '{unknown[0]}': choose from {', '.join(NAMESPACE_STEPS)}")
-    return text.split(",")
+    return parse
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -82,7 +82,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add("--systems", type=systems, metavar="NAME,...", help=f"some of {', '.join(SYSTEMS)} (default {default})")
     add("--window", type=positive, metavar="MIB", help="window of the sampler in MiB (default: half the cache, at most 256)")
     add = parser.add_argument_group("ceilings").add_argument
-    add("--rows", type=ceiling_rows, metavar="NAME,...", help=f"some of {', '.join(CEILING_ROWS)}")
+    add("--rows", type=some_of("row", CEILING_ROWS), metavar="NAME,...", help=f"some of {', '.join(CEILING_ROWS)}")
     add("--slowdown", type=positive, metavar="N", help="how many times slower an emulated core is (default 25 to 100, by row)")
     add("--longer", type=positive, default=1, metavar="N", help="transfer N times 512 MiB in the emulated pass")
     add = parser.add_argument_group("mounts and gateway").add_argument
@@ -94,9 +94,16 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add("--no-compute", action="store_true", help="leave out the runs with an emulated accelerator")
     add = parser.add_argument_group("large_namespace").add_argument
     needs = "all but the last two need unpack, and restore needs backup"
-    add("--steps", type=namespace_steps, metavar="NAME,...", help=f"some of {', '.join(NAMESPACE_STEPS)}; {needs}")
-    add = parser.add_argument_group("scale, metadata, index, restarts, listing, bucket_mounts and large_namespace").add_argument
+    steps = some_of("step", NAMESPACE_STEPS)
+    add("--steps", type=steps, metavar="NAME,...", help=f"some of {', '.join(NAMESPACE_STEPS)}; {needs}")
+    add = parser.add_argument_group("ranks").add_argument
+    add("--kinds", type=some_of("kind", RANK_KINDS), metavar="NAME,...", help=f"some of {', '.join(RANK_KINDS)}")
+    front_ends = some_of("front end", RANK_FRONT_ENDS)
+    add("--front-ends", type=front_ends, metavar="NAME,...", help=f"some of {', '.join(RANK_FRONT_ENDS)}")
+    sized = "scale, metadata, index, restarts, listing, bucket_mounts, large_namespace and ranks"
+    add = parser.add_argument_group(sized).add_argument
     default = "100000,1000000; `index` 10000,1000000; `listing` 1000000; `large_namespace` 2000000,20000000"
+    default += "; `ranks` 128000,1280000"
     add("--files", type=numbers, metavar="N,...", help=f"sizes of the dataset (default {default})")
 
 
