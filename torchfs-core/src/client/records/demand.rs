@@ -24,6 +24,8 @@ pub(super) struct OrderTable {
     named: FileBits,
     /// Those that it has fetched whole.
     fetched: FileBits,
+    /// Whether its order has nothing left to read.
+    is_exhausted: AtomicBool,
     /// Whether the orders on these files together name the same ones in each epoch, as all ranks of a job do.
     is_recurring: AtomicBool,
     /// Its reader has no use for the other files of the dataset that were last used before this tick.
@@ -46,6 +48,7 @@ impl OrderTable {
             epoch: 0.into(),
             named: FileBits::new(&files),
             fetched: FileBits::new(&files),
+            is_exhausted: false.into(),
             is_recurring: false.into(),
             files,
             is_partial,
@@ -60,6 +63,10 @@ impl OrderTable {
 
     pub fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Relaxed);
+    }
+
+    pub fn set_exhausted(&self, is_exhausted: bool) {
+        self.is_exhausted.store(is_exhausted, Relaxed);
     }
 
     pub fn set_doubted(&self, is_doubted: bool) {
@@ -79,10 +86,9 @@ impl OrderTable {
         self.named.contains(number) && !self.fetched.contains(number) && !self.is_doubted.load(Relaxed)
     }
 
-    /// Whether it is worth an eviction to keep its files when an order fetches them in an epoch. If the same files recur, any
-    /// cached one saves a fetch in the next epoch, although the rank that will name it may not have announced that yet.
-    fn gains_from_fetch(&self, epoch: u64) -> bool {
-        !self.is_recurring.load(Relaxed) || self.epoch.load(Relaxed) == epoch
+    /// Whether some rank will name a file again, although it may not have announced that epoch yet.
+    fn recurs(&self, number: u32) -> bool {
+        self.is_recurring.load(Relaxed) && self.named.contains(number) && !self.is_doubted.load(Relaxed)
     }
 
     /// The priority of its files that it does not want.
@@ -180,7 +186,9 @@ impl OrderDemand {
         });
         for same in by_files(&tables) {
             let is_recurring = is_recurring(same);
-            same.iter().for_each(|table| table.is_recurring.store(is_recurring, Relaxed));
+            for table in same {
+                table.is_recurring.store(is_recurring && !table.is_exhausted.load(Relaxed), Relaxed);
+            }
         }
         // A validation keeps its epoch, and must not protect all that was read since its first pass.
         let latest = tables.iter().map(|table| table.previous_began.load(Relaxed)).max().unwrap_or(0);
@@ -189,16 +197,16 @@ impl OrderDemand {
         OrderDemand { tables, used_since }
     }
 
-    /// Whether a whole file that is being fetched for an epoch is worth more than other files of its dataset. Only orders of
-    /// its directory are asked, as a mix may have hundreds.
-    pub fn needs_fetched(&self, files: &Arc<FileTable>, number: u32, epoch: u64) -> bool {
+    /// Whether a whole file that is being fetched is named again. Only orders of its directory are asked, as a mix may have
+    /// hundreds.
+    pub fn needs_fetched(&self, files: &Arc<FileTable>, number: u32) -> bool {
         let first = self.tables.partition_point(|table| table.files.root() < files.root());
         let end = self.tables.partition_point(|table| table.files.root() <= files.root());
         let is_needed = |same: &[Arc<OrderTable>]| {
             let other = &same[0].files;
             let number =
                 if Arc::ptr_eq(other, files) { Some(number) } else { other.list().index_of(files.file(number).key) };
-            number.is_some_and(|number| same.iter().any(|table| table.gains_from_fetch(epoch) && table.wants(number)))
+            number.is_some_and(|number| same.iter().any(|table| table.wants(number)))
         };
         by_files(&self.tables[first..end]).any(is_needed)
     }
@@ -208,9 +216,9 @@ fn by_files(tables: &[Arc<OrderTable>]) -> impl Iterator<Item = &[Arc<OrderTable
     tables.chunk_by(|one, next| Arc::ptr_eq(&one.files, &next.files))
 }
 
-/// Whether unfinished tables of the same files belong to several epochs, of which one names about all files that any does.
+/// Whether running orders on the same files have several epochs, of which one names about all files that any does.
 fn is_recurring(same: &[Arc<OrderTable>]) -> bool {
-    let same: Vec<_> = same.iter().filter(|table| table.finished.load(Relaxed) == u64::MAX).cloned().collect();
+    let same: Vec<_> = same.iter().filter(|table| !table.is_exhausted.load(Relaxed)).cloned().collect();
     let epochs: Vec<_> = same.chunk_by(|one, next| one.epoch.load(Relaxed) == next.epoch.load(Relaxed)).collect();
     if epochs.len() < 2 {
         return false;
@@ -233,7 +241,7 @@ impl DatasetDemand for OrderDemand {
         for same in by_files(&self.tables) {
             let number = same[0].files.list().index_of(file);
             for table in same {
-                if number.is_some_and(|number| table.wants(number)) {
+                if number.is_some_and(|number| table.recurs(number) || table.wants(number)) {
                     return AdmissionPriority::Needed;
                 }
                 if table.is_doubted.load(Relaxed) && used > table.spares_after.load(Relaxed) {

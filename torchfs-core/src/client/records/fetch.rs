@@ -37,7 +37,6 @@ const GROUP_PERMITS: u64 = 1024;
 pub(super) struct GroupEntry {
     pub table: Arc<FileTable>,
     pub number: u32,
-    pub epoch: u64,
     pub range: Range<u64>,
     /// That of a record in an index. The table has those of whole files.
     pub hash: Option<FileHash>,
@@ -135,12 +134,12 @@ impl Drop for EntryGroup {
 
 impl EntryGroup {
     fn wanted(&self, demand: &OrderDemand, own_priority: AdmissionPriority) -> Vec<WantedRange> {
-        let wanted = |GroupEntry { table, number, epoch, range, hash, ranged_file }: &GroupEntry| WantedRange {
+        let wanted = |GroupEntry { table, number, range, hash, ranged_file }: &GroupEntry| WantedRange {
             file: table.file(*number),
             range: range.clone(),
             has_hash: hash.is_some(),
             priority: match ranged_file {
-                None if demand.needs_fetched(table, *number, *epoch) => AdmissionPriority::Needed,
+                None if demand.needs_fetched(table, *number) => AdmissionPriority::Needed,
                 _ => own_priority,
             },
         };
@@ -196,7 +195,7 @@ impl PassingSource for EntryGroup {
         // Ranges of one file share a lookup, and stay together to share requests too.
         let mut together = 2 * LOOKUPS_AT_A_TIME;
         for (read, (entry, range)) in reads.into_iter().enumerate() {
-            let GroupEntry { table, number, range: whole, hash, ranged_file, .. } = &self.entries[entry];
+            let GroupEntry { table, number, range: whole, hash, ranged_file } = &self.entries[entry];
             let hash = hash.filter(|_| range == *whole);
             let with_hash = move |located: FileRange| located.with_hash(hash);
             self.contents.note_fetched(entry, range.end - range.start);

@@ -351,7 +351,7 @@ impl RecordOrders {
             places.extend(further_places.into_iter().chain([place]).map(|place| (place, entries.len())));
             let table = table.files.clone();
             let hash = part.entries.hash(at).filter(|_| range == key.range());
-            entries.push(GroupEntry { table, number, epoch: part.epoch, range, hash, ranged_file });
+            entries.push(GroupEntry { table, number, range, hash, ranged_file });
             tallies.push(tally);
         }
 
@@ -460,7 +460,10 @@ impl OrderRegistry {
         self.ranged_files.retain(|_, file| file.strong_count() > 0);
         let mut tables = Vec::new();
         for order in self.orders.values() {
-            tables.extend(order.lock().tables().cloned());
+            let order = order.lock();
+            let is_exhausted = order.planner.progress().all(|epoch| epoch.read >= epoch.entries);
+            order.tables().for_each(|table| table.set_exhausted(is_exhausted));
+            tables.extend(order.tables().cloned());
         }
         self.demand = Arc::new(OrderDemand::new(tables));
         if let Some(cache) = cache {

@@ -39,6 +39,10 @@ const JUDGED_RECORDS: u64 = 256;
 /// Runs must add at least this part of their number. A single late neighbour keeps the memory of its whole group.
 const NEIGHBOURS_PART: u64 = 2;
 
+/// The first pause of runs, in places. Each further one is twice as long, so it is about as long as the sparse
+/// places before it.
+const PAUSED_RECORDS_MIN: u64 = 2048;
+
 /// Further places are indexed after so many reads. Their lookups in the tables then overlap in the CPU.
 const READS_PER_INDEXING: u64 = 64;
 
@@ -80,6 +84,8 @@ struct RunYield {
     neighbours: u64,
     /// Places before this one take no neighbours along.
     paused_end: u64,
+    /// The length of that pause.
+    paused_records: u64,
 }
 
 impl<T> Default for RecordPlanner<T> {
@@ -285,11 +291,13 @@ impl<T: Clone> RecordPlanner<T> {
         group
     }
 
-    /// Pauses runs for one coalescing distance if they save few requests.
+    /// Pauses runs if they save few requests.
     fn judge_runs(&mut self) {
         let RunYield { records, neighbours, .. } = self.runs;
         if records >= JUDGED_RECORDS && neighbours < records / NEIGHBOURS_PART {
-            self.runs = RunYield { paused_end: self.offered_end + COALESCING_RECORDS, ..RunYield::default() };
+            let paused_records = (2 * self.runs.paused_records).clamp(PAUSED_RECORDS_MIN, COALESCING_RECORDS);
+            self.runs =
+                RunYield { paused_end: self.offered_end + paused_records, paused_records, ..RunYield::default() };
             self.forget_sequence();
         }
     }

@@ -248,6 +248,35 @@ fn a_window_within_the_coalescing_distance_is_fetched_in_whole_runs() {
     assert!(coalesced > 20.0 && without < 1.2, "{coalesced} and {without}");
 }
 
+/// Returns how many joined ranges the groups that are due have.
+fn fetch_ranges(planner: &mut RecordPlanner<u64>, len: u32) -> u64 {
+    let mut ranges = 0;
+    for mut group in fetch(planner) {
+        group.sort_unstable();
+        ranges += group.chunk_by(|one, next| one + u64::from(len) == *next).count() as u64;
+    }
+    ranges
+}
+
+#[test]
+fn an_order_that_begins_at_the_sparse_end_of_a_window_fetches_the_next_windows_in_runs() {
+    const WINDOW: usize = 16_384;
+    const LEN: u32 = 12_000;
+    let mut offsets: Vec<u64> = (0..4 * WINDOW as u64).map(|number| number * u64::from(LEN)).collect();
+    offsets.chunks_mut(WINDOW).for_each(|window| window.shuffle(&mut StdRng::seed_from_u64(1)));
+    offsets.drain(..WINDOW / 8 * 7);
+    let mut planner = with_share(1 << 30);
+    planner.announce(part(0, LEN, offsets.clone())).unwrap();
+
+    let mut ranges = 0;
+    for offset in offsets {
+        ranges += fetch_ranges(&mut planner, LEN);
+        let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
+        assert_eq!(planner.take(place).unwrap().1, Some(offset));
+    }
+    assert!(ranges < WINDOW as u64 / 2, "{ranges} ranges");
+}
+
 #[test]
 fn each_epoch_of_a_small_dataset_is_fetched_in_long_runs() {
     const RECORDS: u64 = 20_000;
@@ -266,10 +295,7 @@ fn each_epoch_of_a_small_dataset_is_fetched_in_long_runs() {
             if place == RECORDS / 2 {
                 planner.announce(part(number + 1, LEN, shuffled(number + 1))).unwrap();
             }
-            for mut group in fetch(&mut planner) {
-                group.sort_unstable();
-                ranges += group.chunk_by(|one, next| one + u64::from(LEN) == *next).count() as u64;
-            }
+            ranges += fetch_ranges(&mut planner, LEN);
             let (place, _) = planner.find(RecordKey { offset, len: LEN, file: FILE }).unwrap();
             assert_eq!(planner.take(place).unwrap().1, Some(offset));
         }
@@ -305,10 +331,10 @@ fn group_bytes_max(share_bytes: u64) -> u64 {
 }
 
 #[test]
-fn a_larger_budget_takes_no_more_memory_for_an_order_with_few_neighbours() {
+fn a_larger_budget_takes_little_more_memory_for_an_order_with_few_neighbours() {
     let small = group_bytes_max(PREFETCH_DEPTH_BYTES);
     let large = group_bytes_max(2 << 30);
-    assert!(large <= small * 5 / 4, "{large} against {small}");
+    assert!(large <= 2 * small, "{large} against {small}");
 }
 
 /// The bytes that are fetched before the first read of 2,000 shuffled files, ten in each stripe.

@@ -77,11 +77,10 @@ impl TrainingJob {
     async fn evaluate(self, client: &Client) {
         let name = OrderName::new("evaluation").unwrap();
         let files: Vec<u32> = (0..self.files).collect();
-        client.announce(EpochOrder::indices(0, "/train", files.clone()).with_name(name.clone())).await.unwrap();
+        client.announce(EpochOrder::indices(0, "/train", files.clone()).with_name(name)).await.unwrap();
         for batch in files.chunks(BATCH) {
             read_batch(client, 0, batch).await;
         }
-        client.inner.orders.records.finish(&name);
     }
 
     async fn reader(self, cache_dir: &Path) -> (ClientRig, Client) {
