@@ -84,7 +84,7 @@ def store(cluster: Any, kind: str, count: int) -> Dataset:
             feed("put", f"/data/{shard.start:08}.tar", tar_blocks(shard))
     else:
         for shard in shards:
-            feed("put", f"/data/{shard.start:08}.txt", (sample(number) + b"\n" for number in shard))
+            feed("put", f"/data/{shard.start:08}.jsonl", (sample(number) + b"\n" for number in shard))
     return Dataset(cluster, kind, count, sum(mark(sample(number)) for number in range(count)))
 
 
@@ -115,8 +115,10 @@ def read_as_rank(url: str, kind: str, rank: int, ranks: int, barrier: Any, marks
     try:
         if kind == "files":
             dataset: Any = torchfs.file_dataset(url, mark)
+        elif kind == "tar":
+            dataset = torchfs.record_dataset(torchfs.tar_records(url), mark)
         else:
-            dataset = torchfs.record_dataset((torchfs.tar_records if kind == "tar" else torchfs.line_records)(url), mark)
+            dataset = torchfs.record_dataset(torchfs.line_records(url), lambda line, _: mark(line.encode()))
         sampler: Any = DistributedSampler(dataset, ranks, rank)
         loader = torchfs.announce(DataLoader(dataset, BATCH, sampler=sampler, collate_fn=sum))
         barrier.wait()
