@@ -11,7 +11,6 @@ import subprocess
 import tarfile
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -110,8 +109,6 @@ def read_as_rank(url: str, kind: str, rank: int, ranks: int, barrier: Any, marks
     """A rank without workers. All ranks meet before and after each epoch."""
     import torchfs
 
-    # Warnings of missed or unread prefetches are shown, and end no run.
-    warnings.filterwarnings("default", r"torchfs: \d.* were (not )?prefetched")
     try:
         if kind == "files":
             dataset: Any = torchfs.file_dataset(url, mark)

@@ -30,6 +30,10 @@ impl CallerOrders {
         *self.slot().lock() = Some(name.clone());
     }
 
+    pub fn forget_latest(&self) {
+        *self.slot().lock() = None;
+    }
+
     fn slot(&self) -> &Mutex<Option<OrderName>> {
         &self.slots[caller() as usize % SLOTS]
     }

@@ -10,7 +10,8 @@
 //!
 //! Each order has its own lock. If several orders contain a read, it counts for the one that expects it soonest. A read
 //! that is next in the order of its [caller](callers) looks into no other. An order backs off if its prefetched bytes go
-//! unread. [`batches`] name their records exactly, and [`open_files`] matches the reads of a mount, which do not.
+//! unread. [`batches`] name their records exactly. [`open_files`] and [`open_ranges`] match the calls of a mount, which
+//! do not.
 
 mod batches;
 mod callers;
@@ -21,6 +22,7 @@ mod group;
 mod group_size;
 mod neighbours;
 mod open_files;
+mod open_ranges;
 mod order;
 mod overlap;
 mod part;
@@ -29,7 +31,7 @@ mod slots;
 
 pub(super) use batches::ExpectedRead;
 pub(super) use group::{PrefetchedRecord, WeakRecord};
-pub(super) use open_files::ReadTurn;
+pub(super) use open_ranges::ReadTurn;
 pub use order::{RecordOrder, RecordRange};
 pub(super) use part::EntryList;
 #[cfg(test)]
@@ -58,6 +60,7 @@ use planner::RecordPlanner;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use torchfs_protocol::serial::SerialMutex;
 
@@ -71,6 +74,10 @@ const NAMES_MAX: usize = 1024;
 
 /// So many first entries show the kinds of files that a sample has.
 const TRIAL_ENTRIES: u64 = 16;
+
+/// An order takes at most this part of the memory, or as much as it has read. Further ranks may be about to announce
+/// theirs, and prefetched bytes cannot be taken back.
+const FIRST_MEMORY_PART: u64 = 4;
 
 /// The orders of a client whose entries wait in memory.
 #[derive(Debug)]
@@ -288,14 +295,26 @@ impl RecordOrders {
 
     /// Starts to fetch the next entries of all orders, as far as their shares of the memory allow.
     pub fn prefetch(&self) {
-        let registry = self.registry.read();
-        for order in registry.orders.values() {
-            self.prefetch_in(&registry, &mut order.lock());
+        let names: Vec<OrderName> = self.registry.read().orders.keys().cloned().collect();
+        for name in names {
+            while self.prepare_or_prefetch(&name).is_continue() {}
         }
     }
 
-    fn prefetch_in(&self, registry: &OrderRegistry, order: &mut FollowedOrder) {
-        let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
+    /// A new window is indexed in steps. Between them, readers and announcements get the locks.
+    fn prepare_or_prefetch(&self, name: &OrderName) -> ControlFlow<()> {
+        let registry = self.registry.read();
+        let Some(order) = registry.orders.get(name) else { return ControlFlow::Break(()) };
+        let mut order = order.lock();
+        self.update_share(&registry, &mut order);
+        if order.planner.index_step() {
+            return ControlFlow::Continue(());
+        }
+        self.prefetch_in(&registry, &mut order);
+        ControlFlow::Break(())
+    }
+
+    fn update_share(&self, registry: &OrderRegistry, order: &mut FollowedOrder) {
         let share_bytes = self.share_bytes(registry.unfinished.max(1));
         let depth_limit = order.backoff.depth_limit(share_bytes.min(PREFETCH_DEPTH_BYTES));
         let own_bytes = depth_limit.map_or(share_bytes, |limit| limit.min(share_bytes));
@@ -303,8 +322,13 @@ impl RecordOrders {
         let planner = &mut order.planner;
         planner.set_share(own_bytes);
         order.recent.trim(share_bytes, planner.parts().next().map_or(1, |part| part.turn_records));
+    }
+
+    fn prefetch_in(&self, registry: &OrderRegistry, order: &mut FollowedOrder) {
+        self.update_share(registry, order);
+        let is_off = self.fetcher.cache.as_ref().is_some_and(|cache| cache.policies().1 == Prefetch::None);
         // Outside of a runtime, the next read starts them.
-        if is_off || planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
+        if is_off || order.planner.due_bytes().is_none() || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         order.planner.set_nodes(self.fetcher.reader.nodes_in_use());
@@ -315,7 +339,9 @@ impl RecordOrders {
             }
             None => self.ledger.probes.note_traffic(self.fetcher.reader.used_bytes()),
         }
-        while order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some() {
+        while order.planner.is_within_earned(self.fetcher.bytes_max / FIRST_MEMORY_PART)
+            && order.planner.due_bytes().and_then(|bytes| self.fetcher.take_memory(bytes)).is_some()
+        {
             let mut group = order.planner.next_group();
             group.retain(|(_, key)| (1..=order.planner.size().share_bytes).contains(&key.len.into()));
             self.start_group(registry, order, &group);

@@ -1,10 +1,11 @@
-//! Matches the opens and reads of a file interface, such as a mount, with the records of the orders.
+//! Matches the opens of a file interface, such as a mount, with the whole files of the orders.
 //!
-//! A whole file counts as read when it is opened, and a range at the first read that overlaps it. The kernel splits and
-//! widens reads, and decoders reopen files, so the most recent records of each order stay in memory. After many
-//! unexpected opens in a row, an order searches for its reader further ahead.
+//! A file counts as read when it is opened. The kernel splits and widens reads, and decoders reopen files, so the most
+//! recent records of each order stay in memory. After many unexpected opens in a row, an order searches for its reader
+//! further ahead.
 
 use super::group::PrefetchedRecord;
+use super::open_ranges::ReadTurn;
 use super::part::RecordKey;
 use super::{FollowedOrder, OrderRegistry, RecordOrders, TakenEntry};
 use crate::cache::BackoffReport;
@@ -24,15 +25,6 @@ const RECENT_PART: u64 = 8;
 
 /// Up to so many of them may take half of it, because workers are still reading them.
 const UNFINISHED_ENTRIES_MAX: u64 = 16;
-
-/// A range within so many places of a worker is in its turn.
-const TURN_PLACES: u64 = 16;
-
-/// The kernel reads up to so far beyond the end of a range. That says nothing about the reader's position in its order.
-const OVERHANG_BYTES: u64 = 256 << 10;
-
-/// Such a read follows one of so many latest entries.
-const OVERHANG_ENTRIES: usize = 8;
 
 /// An order looks for its reader after so many unexpected opens in a row, and whenever their number has doubled.
 const SEEK_OPENS: usize = 64;
@@ -76,8 +68,12 @@ impl RecentEntries {
         }
     }
 
-    fn iter(&self) -> impl Iterator<Item = &TakenEntry> {
+    pub fn iter(&self) -> impl Iterator<Item = &TakenEntry> {
         self.entries.iter().map(|(_, entry)| entry)
+    }
+
+    pub fn has_place(&self, place: u64) -> bool {
+        self.entries.iter().any(|(other, _)| *other == place)
     }
 }
 
@@ -91,28 +87,8 @@ pub(in crate::client) struct ExpectedOpen {
     pub position: Option<OrderPosition>,
 }
 
-/// How a read relates to the ranges of the orders.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::client) enum ReadTurn {
-    Unexpected,
-    /// It continues a range, or begins one that is far from all workers.
-    Related,
-    /// It begins a range in its turn.
-    Due,
-}
-
-/// What the orders have of a read.
-#[derive(Debug)]
-pub(in crate::client) struct OverlappingRecords {
-    pub turn: ReadTurn,
-    /// Whether it belongs to a range that the back-off has left to its reader.
-    pub is_declined: bool,
-    /// All its bytes in sequence, each piece with the record that has it.
-    pub pieces: Vec<(Range<u64>, Option<PrefetchedRecord>)>,
-}
-
 impl FollowedOrder {
-    fn take_and_keep(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
+    pub(super) fn take_and_keep(&mut self, name: &OrderName, key: RecordKey, place: u64) -> Option<TakenEntry> {
         let taken = self.take(name, key, place)?;
         self.recent.bytes += u64::from(key.len);
         self.recent.entries.push_front((place, TakenEntry { backoff: BackoffReport::default(), ..taken.clone() }));
@@ -211,104 +187,12 @@ impl RecordOrders {
     /// The content of a whole file that waits for its turn. This does not count as a read.
     pub fn peek_file(&self, file: DataFile) -> Option<Bytes> {
         let whole = 0..file.bytes;
-        self.registry.read().orders.values().find_map(|order| {
+        let registry = self.registry.read();
+        let latest = self.callers.latest().and_then(|name| registry.orders.get(&name));
+        latest.into_iter().chain(registry.orders.values()).find_map(|order| {
             let planner = &order.lock().planner;
             let (place, _) = planner.find(RecordKey::new(file.key, &whole))?;
             planner.content(place)?.peek_bytes(&whole)
         })
     }
-
-    /// Counts a read for the ranges that it begins. `None` if no order has ranges of the file.
-    ///
-    /// It counts for each order in whose turn it is, because the page cache hides the same read of a second job.
-    pub fn take_overlapping(&self, file: DataFile, read: &Range<u64>) -> Option<OverlappingRecords> {
-        let registry = self.registry.read();
-        registry.ranged_file(file)?;
-        let reaches = |key: RecordKey, beyond| {
-            key.file == file.key && key.offset < read.end && read.start < key.range().end + beyond
-        };
-        let mut turn = ReadTurn::Unexpected;
-        let mut is_declined = false;
-        let mut records = Vec::new();
-        let mut taken = Vec::new();
-        let mut distant = Vec::new();
-        for (name, lock) in &registry.orders {
-            let mut order = lock.lock();
-            for (age, recent) in order.recent.iter().enumerate() {
-                if reaches(recent.key, 0) {
-                    is_declined |= recent.is_declined;
-                    records.extend(recent.record.clone().map(|record| (recent.key.range(), record)));
-                }
-                let has_start = reaches(recent.key, 0) && recent.key.offset < read.start;
-                if has_start || (age < OVERHANG_ENTRIES && reaches(recent.key, OVERHANG_BYTES)) {
-                    turn = turn.max(ReadTurn::Related);
-                }
-            }
-            for key in order.planner.overlapping(file.key, read) {
-                let Some((place, distance)) = order.planner.find(key) else { continue };
-                records.extend(order.planner.content(place).map(|record| (key.range(), record.clone())));
-                if order.recent.entries.iter().any(|(other, _)| *other == place) {
-                    turn = turn.max(ReadTurn::Related);
-                } else if distance <= TURN_PLACES {
-                    turn = ReadTurn::Due;
-                    taken.extend(order.take_and_keep(name, key, place));
-                } else {
-                    distant.push((distance, key, name, lock));
-                }
-            }
-            self.prefetch_in(&registry, &mut order);
-        }
-
-        if turn == ReadTurn::Unexpected
-            && let Some((_, key, name, lock)) = distant.into_iter().min_by_key(|(distance, ..)| *distance)
-        {
-            turn = ReadTurn::Related;
-            let mut order = lock.lock();
-            taken.extend(order.planner.find(key).and_then(|(place, _)| order.take_and_keep(name, key, place)));
-            self.prefetch_in(&registry, &mut order);
-        }
-        self.count(taken.iter().map(|taken| (file, taken)));
-        records.sort_by_key(|(range, _)| range.start);
-        let pieces = split(read.clone(), records);
-        for TakenEntry { key, record, .. } in &taken {
-            // Its reader has wanted it, even if another record provides the same bytes.
-            if let Some(record) = record
-                && !pieces.iter().flat_map(|(_, used)| used).any(|used| std::ptr::eq(used.tally(), record.tally()))
-            {
-                record.tally().note_read(&(read.start.max(key.offset)..read.end.min(key.range().end)));
-            }
-        }
-        is_declined |= taken.iter().any(|taken| taken.is_declined);
-        Some(OverlappingRecords { turn, is_declined, pieces })
-    }
-}
-
-/// Cuts a range into the pieces that sorted records have, and the gaps between them. More than two gaps become one request.
-fn split(
-    mut rest: Range<u64>,
-    records: Vec<(Range<u64>, PrefetchedRecord)>,
-) -> Vec<(Range<u64>, Option<PrefetchedRecord>)> {
-    let mut pieces = Vec::new();
-    for (range, record) in records {
-        let piece = range.start.max(rest.start)..range.end.min(rest.end);
-        if piece.is_empty() {
-            continue;
-        }
-        if rest.start < piece.start {
-            pieces.push((rest.start..piece.start, None));
-        }
-        rest.start = piece.end;
-        pieces.push((piece, Some(record)));
-    }
-    if !rest.is_empty() {
-        pieces.push((rest, None));
-    }
-
-    let gaps: Vec<usize> = (0..pieces.len()).filter(|&at| matches!(pieces[at], (_, None))).collect();
-    if let [first, _, .., last] = gaps[..] {
-        let (Range { start, .. }, _) = pieces[first];
-        let (Range { end, .. }, _) = pieces[last];
-        pieces.splice(first..=last, [(start..end, None)]);
-    }
-    pieces
 }

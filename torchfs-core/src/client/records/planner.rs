@@ -46,6 +46,9 @@ const PAUSED_RECORDS_MIN: u64 = 2048;
 /// Further places are indexed after so many reads. Their lookups in the tables then overlap in the CPU.
 const READS_PER_INDEXING: u64 = 64;
 
+/// Beyond the prefetch depth, so many places are indexed in one step. Each takes up to a microsecond.
+const PLACES_PER_STEP: u64 = 2048;
+
 /// So many unexpected files within so many places show where the reader is.
 const SEEK_FILES: usize = 48;
 const SEEK_PLACES: usize = 2048;
@@ -178,6 +181,8 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// The unread records with bytes of a range, by their offsets.
     pub fn overlapping(&mut self, file: FileKey, range: &Range<u64>) -> Vec<RecordKey> {
+        #[cfg(test)]
+        tests::LOOKUPS.set(tests::LOOKUPS.get() + 1);
         self.follower.index.overlapping(file, range)
     }
 
@@ -215,7 +220,7 @@ impl<T: Clone> RecordPlanner<T> {
         }
         self.drop_passed();
         if self.follower.position() >= self.indexed_at + READS_PER_INDEXING {
-            self.index_next();
+            self.index_step();
         }
         Some((epoch, content))
     }
@@ -248,10 +253,15 @@ impl<T: Clone> RecordPlanner<T> {
         (is_due && index.ahead_bytes() + self.size.bytes <= self.size.share_bytes).then_some(self.size.bytes)
     }
 
+    /// Whether less is prefetched than `first_bytes`, or than its reader has taken.
+    pub fn is_within_earned(&self, first_bytes: u64) -> bool {
+        self.follower.index.ahead_bytes() < first_bytes.max(self.read.bytes)
+    }
+
     /// Offers the next records for fetching, with their runs. The first may exceed [`RecordPlanner::due_bytes`]. Their
     /// reader fetches those that get no [content](RecordPlanner::fetching).
     pub fn next_group(&mut self) -> Vec<(u64, RecordKey)> {
-        self.index_next();
+        while self.index_step() {}
         let (depth_end, depth_bytes) = self.prefetch_depth();
         let first = self.offered_end;
         let end = self.follower.index.places().end.min(depth_end).min(first + self.size.records);
@@ -431,7 +441,7 @@ impl<T: Clone> RecordPlanner<T> {
 
     fn advance(&mut self) {
         self.drop_passed();
-        self.index_next();
+        self.index_step();
     }
 
     /// Drops the places and parts behind the reader.
@@ -442,18 +452,24 @@ impl<T: Clone> RecordPlanner<T> {
         self.offered_end = self.offered_end.max(low);
     }
 
-    fn index_next(&mut self) {
+    /// Indexes the places within the prefetch depth, and some further ones. Returns whether the window may lack more.
+    pub fn index_step(&mut self) -> bool {
         let reader = self.follower.position();
+        self.indexed_at = reader;
         let near_end = reader + self.follower.drift().max(self.size.depth_records);
-        for place in self.follower.index.places().end..self.follower.end().min(reader + COALESCING_RECORDS) {
+        let first = self.follower.index.places().end;
+        for place in first..self.follower.end().min(reader + COALESCING_RECORDS) {
             if place >= near_end && self.distance_bytes(place) >= self.size.coalescing_bytes {
                 break;
+            }
+            if place >= near_end.max(first + PLACES_PER_STEP) {
+                return true;
             }
             let (part, at) = self.part_at(place).expect("an unread place is in a part");
             let (key, site) = part.entries.entry(at);
             self.follower.index.push(key, site);
         }
-        self.indexed_at = reader;
+        false
     }
 }
 

@@ -86,6 +86,19 @@ fn workers_in_turn_find_all_records_prefetched_in_a_small_window() {
 }
 
 #[test]
+fn a_long_window_is_indexed_in_short_steps() {
+    let mut planner = with_share(1 << 30);
+    let indexed = |planner: &RecordPlanner<u64>| planner.follower.index.places().end;
+    planner.announce(epoch(0, 0..100_000)).unwrap();
+    let mut ends = vec![0, indexed(&planner)];
+    while planner.index_step() {
+        ends.push(indexed(&planner));
+    }
+    assert!(ends.array_windows().all(|[one, next]| next - one <= PREFETCH_DEPTH_RECORDS), "{ends:?}");
+    assert_eq!(indexed(&planner), COALESCING_RECORDS);
+}
+
+#[test]
 fn skipped_records_free_their_memory() {
     let mut planner = with_share(1000);
     planner.announce(epoch(0, 0..5000)).unwrap();

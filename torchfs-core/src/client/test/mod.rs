@@ -18,6 +18,7 @@ mod lazy;
 mod losses;
 mod machine_cache;
 mod model;
+mod mounted_ranges;
 mod moved_shards;
 mod namespace;
 mod object_store;

@@ -152,3 +152,17 @@ fn one_of_four_machines_keeps_what_its_ranks_read_next() {
         assert!(costs.fetched_files + 150 < without_replacing, "has evaluated: {has_evaluated}, {costs:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+#[ignore = "long tier"]
+async fn the_last_rank_to_announce_gets_memory_for_its_first_batch() {
+    let job = TrainingJob { files: 8192, world_size: 8, local_ranks: 8, has_evaluated: false };
+    let cache_dir = tempfile::tempdir().unwrap();
+    let (_rig, client) = job.reader(cache_dir.path()).await;
+    for rank in 0..job.local_ranks {
+        job.announce(&client, rank, 0).await;
+        read_batch(&client, rank, &job.files_of(rank, 0)[..BATCH]).await;
+    }
+    let misses: Vec<u64> = client.epoch_rows().unwrap().iter().map(|row| row.stats.misses).collect();
+    assert_eq!(misses, [0; 8]);
+}

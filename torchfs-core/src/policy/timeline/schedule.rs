@@ -3,7 +3,7 @@
 //! Both support millions of entries: an order takes four bytes per entry, and all epochs share one dataset.
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::ids::{FileKey, InodeId};
+use crate::ids::{FileKey, InodeId, Version};
 use std::sync::Arc;
 
 /// Most entries of all announced orders together, and most files of a dataset: 16 Mi.
@@ -12,6 +12,9 @@ pub const ENTRIES_MAX: usize = 16 << 20;
 /// How far opens may be out of order, unless the announced order says otherwise. Enough for four workers of a data loader that
 /// hold two batches of 128 files each.
 pub const REORDER_DEFAULT: u32 = 1024;
+
+/// The files of one block of a [`FileList`].
+const BLOCK_FILES: usize = 64;
 
 /// A file to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +31,9 @@ pub(crate) struct FileList {
     pub files: Vec<DataFile>,
     /// Their indices, sorted by key and then by index.
     by_key: Vec<u32>,
+    /// The first key of each block of `by_key`. They fit into the CPU's cache, where a search in all files misses it at
+    /// each step.
+    block_keys: Vec<FileKey>,
 }
 
 impl FileList {
@@ -35,19 +41,25 @@ impl FileList {
         let mut by_key: Vec<u32> = (0..files.len() as u32).collect();
         // Long runs are sorted already, of which only the stable sort makes use.
         by_key.sort_by_key(|&at| files[at as usize].key);
-        FileList { files, by_key }
+        let block_keys = by_key.iter().step_by(BLOCK_FILES).map(|&at| files[at as usize].key).collect();
+        FileList { files, by_key, block_keys }
     }
 
     /// The first index of a key.
     pub fn index_of(&self, key: FileKey) -> Option<u32> {
-        let first = self.by_key.partition_point(|&at| self.key(at) < key);
-        self.by_key.get(first).copied().filter(|&at| self.key(at) == key)
+        self.first_from(key).filter(|&at| self.key(at) == key)
     }
 
     /// An index of an inode, with any version.
     pub fn index_of_inode(&self, ino: InodeId) -> Option<u32> {
-        let first = self.by_key.partition_point(|&at| self.key(at).ino < ino);
-        self.by_key.get(first).copied().filter(|&at| self.key(at).ino == ino)
+        self.first_from(FileKey { ino, version: Version(0) }).filter(|&at| self.key(at).ino == ino)
+    }
+
+    /// The first index of the lowest key that is not below this one.
+    fn first_from(&self, key: FileKey) -> Option<u32> {
+        let start = self.block_keys.partition_point(|&first| first < key).saturating_sub(1) * BLOCK_FILES;
+        let block = &self.by_key[start..self.by_key.len().min(start + BLOCK_FILES)];
+        self.by_key.get(start + block.partition_point(|&at| self.key(at) < key)).copied()
     }
 
     /// A number on which all clients with these files agree: the lowest inode.
@@ -223,4 +235,26 @@ pub(super) fn check_entries(what: &str, entries: usize, announced: usize) -> Res
     let message =
         format!("{what} has {entries} entries{besides}, and the maximum is {ENTRIES_MAX}: announce it in parts");
     Err(Error::new(ErrorKind::TooLarge, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn a_list_finds_the_files_that_a_scan_finds(keys in prop::collection::vec((0_u64..90, 0_u64..3), 0..300)) {
+            let file = |(ino, version)| DataFile { key: FileKey::new(ino, version), bytes: 1 };
+            let list = FileList::new(keys.iter().copied().map(file).collect());
+            for ino in 0..91 {
+                let found = list.index_of_inode(InodeId(ino)).map(|at| keys[at as usize].0);
+                prop_assert_eq!(found, keys.iter().map(|&(other, _)| other).find(|&other| other == ino));
+                for version in 0..4 {
+                    let found = list.index_of(FileKey::new(ino, version)).map(|at| at as usize);
+                    prop_assert_eq!(found, keys.iter().position(|&key| key == (ino, version)));
+                }
+            }
+        }
+    }
 }
