@@ -388,7 +388,7 @@ def _restart(generator: Any, workers: int, persistent: bool, sampler: Any) -> It
         return iterator
     if generator is not None and any(getattr(layer, "generator", None) is generator for layer in layers_of(sampler)):
         # The seed of the workers.
-        torch.empty((), dtype=torch.int64).random_(generator=generator)
+        torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator)
     return iter(sampler) if workers else iterator
 
 

@@ -67,7 +67,8 @@ class PackedLoader:
     flash_attention: whether a batch also has `cu_seq_lens_q`, `cu_seq_lens_k`, `max_length_q` and `max_length_k`, without which
         flash attention joins the documents of several sequences. By default, if `batch_size` is above 1 and transformers has
         loaded such a kernel.
-    options: for the DataLoader of the documents, such as `num_workers`. They do not change the batches.
+    options: for the DataLoader of the documents, such as `num_workers`. They do not change the tokens.
+        `pin_memory=True` pins the batches, which are on the CPU with any default device.
     """
 
     def __init__(
@@ -261,6 +262,9 @@ class PackedLoader:
         is_needed = self._batch_size > 1 and has_flash_attention()
         if is_needed if self._flash_attention is None else self._flash_attention:
             batch.update(flash_attention_bounds(batch["position_ids"]))
+        # Without an accelerator, the DataLoader has warned.
+        if self._loader.pin_memory and torch.accelerator.is_available():
+            return {name: tensor.pin_memory() for name, tensor in batch.items()}
         return batch
 
     def _count_steps(self, *, is_together: bool) -> None:
@@ -286,7 +290,12 @@ class PackedLoader:
 
     def _whole_epoch(self) -> Iterator[bytes]:
         self._sampler._move(self._sampler.epoch, 0)
-        return chain.from_iterable(self._loader)
+        return self._tokenized_documents()
+
+    def _tokenized_documents(self) -> Iterator[bytes]:
+        # A DataLoader draws the seed of its workers on the default device, which must be that of its generator.
+        with torch.device(self._loader.generator.device if self._loader.generator else "cpu"):
+            return chain.from_iterable(iter(self._loader))
 
     def _documents(self, cursor: _Cursor) -> Iterator[_Document]:
         self._sampler.load_state_dict(cursor.sampler)
@@ -294,7 +303,7 @@ class PackedLoader:
         empty_epochs = 0
         while empty_epochs < _EMPTY_EPOCHS_MAX:
             empty_epochs += 1
-            for number, content in enumerate(each for task in self._loader for each in task):
+            for number, content in enumerate(self._tokenized_documents()):
                 if used and zlib.crc32(content) != cursor.checksum:
                     raise ValueError("the document at the saved position has other tokens now: the tokenizer or the data differs")
                 if content:

@@ -71,7 +71,7 @@ def stored_samples(length: int, seed: int, places: range) -> Iterator[int]:
     """The samples at `places` of `torch.randperm`. Places beyond the end continue at the beginning."""
     share = _shares.get((length, seed, places))
     if share is None:
-        order = torch.randperm(length, generator=torch.Generator().manual_seed(seed))
+        order = torch.randperm(length, generator=torch.Generator().manual_seed(seed), device="cpu")
         inside = order[places.start : places.stop : places.step]
         padding = [place % length for place in places[len(inside) :]]
         share = _shares[length, seed, places] = torch.cat([inside, order[padding]])

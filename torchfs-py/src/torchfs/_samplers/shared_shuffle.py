@@ -28,7 +28,7 @@ class SharedShuffle(TorchFunctionMode):
     def __torch_function__(self, function: Any, _: Any, arguments: Any = (), keywords: Any = None) -> Any:
         keywords = keywords or {}
         generator = keywords.get("generator")
-        if function is not torch.randperm or generator is None or len(keywords) > 1:
+        if function is not torch.randperm or generator is None or keywords.keys() - {"generator", "device"}:
             return function(*arguments, **keywords)
 
         first = self._first

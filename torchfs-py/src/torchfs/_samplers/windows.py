@@ -48,17 +48,17 @@ class WindowOrder:
         """
         generator = torch.Generator().manual_seed(seed)
         # Runs begin at other samples in each epoch.
-        rotation = int(torch.randint(max(self._samples, 1), (), generator=generator))
-        choices = torch.randperm(self._windows, generator=generator)
-        shifts = torch.randint(self._windows, (self._sections,), generator=generator)
-        seeds = torch.randint(1 << 32, (self._windows,), generator=generator)
+        rotation = int(torch.randint(max(self._samples, 1), (), generator=generator, device="cpu"))
+        choices = torch.randperm(self._windows, generator=generator, device="cpu")
+        shifts = torch.randint(self._windows, (self._sections,), generator=generator, device="cpu")
+        seeds = torch.randint(1 << 32, (self._windows,), generator=generator, device="cpu")
         while places:
             place = places[0] % self._samples
             number = self.window_at(place)
             ranks = begun_ranks if number == begun else places.step
             generator.manual_seed(int(seeds[number]))
-            shuffled = torch.randperm(self._start(number + 1) - self._start(number), generator=generator)
-            owners = torch.arange(self._sections) % ranks if fixed_deal else self._deal(ranks, generator)
+            shuffled = torch.randperm(self._start(number + 1) - self._start(number), generator=generator, device="cpu")
+            owners = torch.arange(self._sections, device="cpu") % ranks if fixed_deal else self._deal(ranks, generator)
             members = self._members(number, choices[(shifts + number) % self._windows], owners)
             order = _shuffled_by_rank(members, ranks, shuffled)
             own = (order[place - self._start(number) :: places.step][: len(places)] + rotation) % self._samples
@@ -75,18 +75,18 @@ class WindowOrder:
         The ranks have another order in each round, so any two sections can meet. The rounds spread each share over the dataset.
         """
         rounds = -(-self._sections // ranks)
-        owners = torch.randperm(rounds * ranks, generator=generator).view(rounds, ranks).argsort().flatten()
-        return owners[: self._sections].roll(int(torch.randint(self._sections, (), generator=generator)))
+        owners = torch.randperm(rounds * ranks, generator=generator, device="cpu").view(rounds, ranks).argsort().flatten()
+        return owners[: self._sections].roll(int(torch.randint(self._sections, (), generator=generator, device="cpu")))
 
     def _members(self, number: int, runs: torch.Tensor, owners: torch.Tensor) -> torch.Tensor:
         """The samples of a window with these runs of each section, listed by the ranks that own the sections."""
         sections = owners.argsort(stable=True)
         firsts = (sections * self._windows + runs[sections]) * self._run_samples
-        whole = (firsts[:, None] + torch.arange(self._run_samples)).flatten()
+        whole = (firsts[:, None] + torch.arange(self._run_samples, device="cpu")).flatten()
         # The samples behind the last section give each window one shorter run.
         first = self._start(number) + (self._windows - number) * len(whole)
         rest = self._start(number + 1) - self._start(number) - len(whole)
-        return torch.cat([whole, torch.arange(first, first + rest)])
+        return torch.cat([whole, torch.arange(first, first + rest, device="cpu")])
 
 
 def _shuffled_by_rank(samples: torch.Tensor, ranks: int, places: torch.Tensor) -> torch.Tensor:
@@ -117,7 +117,7 @@ def _selected_positions(whole: torch.Tensor | None, indices: Sequence[int]) -> t
     if isinstance(indices, LazySequence):
         # It repeats samples, and sorting would put the repeats into one window.
         return None
-    chosen = torch.as_tensor(indices, dtype=torch.int64)
+    chosen = torch.as_tensor(indices, dtype=torch.int64, device="cpu")
     return chosen if whole is None else whole[chosen]
 
 
@@ -129,6 +129,6 @@ def _joined_positions(parts: list[torch.Tensor | None], ends: Sequence[int]) -> 
     if all(part is None for part in parts):
         return None
     return torch.cat([
-        torch.arange(start, end) if part is None else start + part.argsort(stable=True).argsort()
+        torch.arange(start, end, device="cpu") if part is None else start + part.argsort(stable=True).argsort()
         for part, start, end in zip(parts, [0, *ends], ends)
     ])
