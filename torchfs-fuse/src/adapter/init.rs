@@ -17,8 +17,12 @@ impl Adapter {
     /// Answers FUSE_INIT.
     pub fn configure(&self, config: &mut KernelConfig) {
         // With FUSE_SETXATTR_EXT, a server of another release that takes the connection over would misread requests.
-        // With FUSE_ASYNC_DIO, the parts of a direct write could arrive out of order.
-        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT | InitFlags::FUSE_ASYNC_DIO);
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
+        // Without FUSE_ASYNC_DIO, a thread has one direct request in flight, also with io_uring or libaio. With it, the
+        // parts of a direct write could arrive out of order. So only a read-only mount keeps this default of fuser.
+        if !self.skips_open() {
+            config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        }
         // Without FUSE_ATOMIC_O_TRUNC, the kernel would truncate by a separate request, as for truncate(2), not through
         // the handle. The old version would be lost before the new one is closed. With the flag, `open` must check
         // whether the file is a running program.
