@@ -59,15 +59,6 @@ def load(_root: str, file_bytes: int, paths: list[str]) -> None:
         expect(buffer == BLOCK, f"{path} ends with other bytes")
 
 
-def save(_root: str, file_bytes: int, paths: list[str]) -> None:
-    """Writes one file with the size of all paths."""
-    from torchfs.filesystem import TorchFileSystem
-
-    with TorchFileSystem().open(f"/{paths[0]}", "wb") as file:
-        for _ in range(len(paths) * file_bytes // len(BLOCK)):
-            file.write(BLOCK)
-
-
 def read_shards(root: str, file_bytes: int, paths: list[str]) -> None:
     Path(root, ".torchfs/schedule").write_text("\n".join([json.dumps({"name": paths[0]}), *paths]))
     for path in paths:
@@ -93,11 +84,7 @@ class Workload:
 
 
 WORKLOADS = {
-    "load": Workload("load, 8 ranks", load, ranks=8, slowdown=50),
-    "save": Workload("save, 8 ranks", save, ranks=8, slowdown=50),
     "shards": Workload("announced shards, 8 ranks", read_shards, ranks=8, slowdown=50),
-    "load-stream": Workload("load, one stream", load, ranks=1, slowdown=25),
-    "save-stream": Workload("save, one stream", save, ranks=1, slowdown=25),
     "shards-stream": Workload("announced shards, one stream", read_shards, ranks=1, slowdown=25),
     "load-18": Workload("load, 8 ranks, 18 nodes", load, ranks=8, slowdown=100, nodes=18),
 }
@@ -172,8 +159,7 @@ def measure(emulator: Emulator, workload: Workload, version: Version, flags: arg
     with contextlib.ExitStack() as undo:
         cluster = start_cluster(version.program, is_encrypted=True, stores=workload.nodes, meta_count=1)
         undo.callback(cluster.end, keep_logs=False)
-        if workload.transfer is not save:
-            store_copies(cluster, [path for paths in passes for path in paths], workload.file_bytes)
+        store_copies(cluster, [path for paths in passes for path in paths], workload.file_bytes)
         daemon = start_daemon(cluster, workload, version, emulator.wrapper(slowdown))
         assert daemon.pid
         undo.callback(kill_and_wait, daemon.pid)
@@ -206,7 +192,7 @@ def kill_and_wait(pid: int) -> None:
 def main() -> None:
     flags = parse_flags(default_runs=1)
     emulator = Emulator()
-    speedup = emulator.control_speedup(flags.slowdown or WORKLOADS["load"].slowdown)
+    speedup = emulator.control_speedup(flags.slowdown or WORKLOADS["shards"].slowdown)
     print(f"Runs of each: {flags.runs}. The emulated pass has {PASS_BYTES * flags.longer // MIB:,} MiB.", end=" ")
     print(f"The control reaches a speedup of {speedup:.1f}, of an ideal 8.\n")
     compared = ["version", "emulated rate, of the baseline"] if "baseline" in VERSIONS else []

@@ -59,8 +59,8 @@ class ByConnector:
         self.files = library.S3Checkpoint(REGION, ENDPOINT, library.S3ClientConfig(force_path_style=True))
         self.writer, self.reader = partial(self.storage, "S3StorageWriter"), partial(self.storage, "S3StorageReader")
 
-    def storage(self, name: str, url: str) -> Any:
-        made = getattr(import_module(f"{PEER}.dcp"), name)(REGION, url)
+    def storage(self, name: str, url: str, **options: int) -> Any:
+        made = getattr(import_module(f"{PEER}.dcp"), name)(REGION, url, **options)
         # Its constructor takes no endpoint.
         made.fs._client = self.files._client
         return made

@@ -51,24 +51,26 @@ class DistantBucket:
         self.pages = multiprocessing.RawValue("q")
 
     @contextlib.contextmanager
-    def serving(self, conditions: Conditions) -> Iterator[None]:
-        """Serves from a new process, and counts from zero."""
+    def serving(self, conditions: Conditions, address: str = ADDRESS, processes: int = 1) -> Iterator[None]:
+        """Serves from new processes, and counts from zero. Only the counts of a single process are exact."""
 
         async def serve() -> None:
             server = await asyncio.start_server(partial(self.serve_connection, conditions), sock=listener, backlog=4096)
             await server.serve_forever()
 
         self.gets.value = self.pages.value = self.sent_bytes.value = 0
-        host, port = ADDRESS.split(":")
+        host, port = address.split(":")
         with socket.create_server((host, int(port))) as listener:
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            process = multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(serve()))
-            process.start()
+            servers = [multiprocessing.get_context("fork").Process(target=lambda: asyncio.run(serve())) for _ in range(processes)]
+            for process in servers:
+                process.start()
         try:
             yield
         finally:
-            process.kill()
-            process.join()
+            for process in servers:
+                process.kill()
+                process.join()
 
     async def serve_connection(self, conditions: Conditions, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError), contextlib.closing(writer):

@@ -116,7 +116,7 @@ def mount(cluster: Any, cache_bytes: int, version: Version = CURRENT) -> Iterato
     mounted.stop()
 
 
-def in_job(front_end: FrontEnd, work: Callable[[], Result]) -> Result:
+def in_job(front_end: FrontEnd, work: Callable[[], Result], deadline_seconds: float = DEADLINE_SECONDS) -> Result:
     """Returns the result of `work` in a new process, and ends that process with its workers."""
 
     def job() -> None:
@@ -138,7 +138,7 @@ def in_job(front_end: FrontEnd, work: Callable[[], Result]) -> Result:
     child.start()
     sender.close()
     try:
-        expect(receiver.poll(DEADLINE_SECONDS), f"a job is not done after {DEADLINE_SECONDS} s")
+        expect(receiver.poll(deadline_seconds), f"a job is not done after {deadline_seconds} s")
         return receiver.recv()
     except EOFError:
         raise Failed("a job failed with the error above") from None

@@ -12,15 +12,21 @@ SYNCS = 200
 
 
 def describe(torchfs: str) -> str:
+    file_system = output("df", "--output=fstype", tempfile.gettempdir()).split()[-1]
+    return (
+        f"{output(torchfs, '--version')} on {processors()},\n"
+        f"one disk with {file_system} and {syncs_per_second():,.0f} fdatasync per second."
+    )
+
+
+def processors() -> str:
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = re.search(r"model name\s*: (.*)", cpuinfo)
     kind = "virtual machine" if " hypervisor" in cpuinfo else "machine"
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / (1 << 30)
-    file_system = output("df", "--output=fstype", tempfile.gettempdir()).split()[-1]
     return (
-        f"{output(torchfs, '--version')} on one {kind}: {len(os.sched_getaffinity(0))} cores "
-        f"({model[1] if model else platform.machine()}), {memory_gib:.0f} GiB, Linux {platform.release().split('-')[0]},\n"
-        f"one disk with {file_system} and {syncs_per_second():,.0f} fdatasync per second."
+        f"one {kind}: {len(os.sched_getaffinity(0))} cores "
+        f"({model[1] if model else platform.machine()}), {memory_gib:.0f} GiB, Linux {platform.release().split('-')[0]}"
     )
 
 

@@ -42,8 +42,15 @@ class Section:
     deadline_seconds: int
 
 
+# These need a GPU, and name their own machine.
+GPU_SECTIONS = {
+    "gpu_weights": Section("saves and loads of a GPU's weights against Run:ai's streamer and s3torchconnector", 3600),
+    "gpu_batches": Section("batches into a GPU that does not compute, against LitData", 3600),
+    "gpu_training": Section("ResNet-50 from a cluster and a slow bucket, against LitData and s3torchconnector", 3600),
+}
 # These sections run jobs with PyTorch. Flags can make them much longer, and each job has a deadline of its own.
 JOB_SECTIONS = {
+    **GPU_SECTIONS,
     "loaders": Section("shuffled epochs against LitData, webdataset and the local disk", 3600),
     "prefetching": Section("fetched bytes, CPU time and the gain of announcing, for each kind of dataset", 3600),
     "checkpoints": Section("saves and loads of a model by URL against s3torchconnector", 3600),
@@ -80,12 +87,13 @@ SECTIONS = {
     "hits": Section("simulated hit rates of the policies", 90),
 }
 # These run only if they are named, and --write leaves them out.
-FOR_MAINTAINERS = ("scale", "serial", "ranks", "imports", "large_namespace")
+FOR_MAINTAINERS = ("scale", "serial", "ranks", "imports", "large_namespace", *GPU_SECTIONS)
 # These run the Python package of the baseline too.
 WITH_BASELINE_PACKAGE = (
     "checkpoints",
     *("loaders", "prefetching", "ceilings", "lazy_imports", "text"),
     *("scattered", "scale", "metadata", "serial", "dlio"),
+    *GPU_SECTIONS,
 )
 
 
@@ -104,9 +112,10 @@ def arguments() -> argparse.Namespace:
         "  BASELINE          another torchfs, for mounts, writes, listing and the sections in the next line\n"
         f"  BASELINE_PACKAGE  the directory that contains its Python package, for {', '.join(WITH_BASELINE_PACKAGE)}\n"
         "  WEED              the program of SeaweedFS; default: `weed` on PATH, else conda-forge's is installed\n"
-        "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment\n"
+        "  SERVERS           a directory with minio and rclone; default: that of tests/servers/install\n"
+        "  PYTHON            a Python with PyTorch; default: that of torchfs-py/environment, which cannot use a GPU\n"
         "  TMPDIR            a directory on the disk to measure, with 15 GB free\n\n"
-        f"`loaders`, `checkpoints`, `lazy_imports`, `text` and `corpora` install peers below {CACHE},\n"
+        f"`loaders`, `checkpoints`, `lazy_imports`, `text`, `corpora` and `gpu_*` install peers below {CACHE},\n"
         "and MinIO with tests/servers/install. `gateway`, `imports` and `bucket_mounts` install only those servers,\n"
         "and `dlio` packages of Debian.\n"
         "Requires root, /dev/fuse, /dev/net/tun, iproute2, bindfs, curl, zstd, a C compiler and 3 GB of memory for /dev/shm.",
@@ -121,10 +130,10 @@ def arguments() -> argparse.Namespace:
     options.sections = options.sections or [name for name in SECTIONS if name not in FOR_MAINTAINERS]
     if unknown := [name for name in options.sections if name not in SECTIONS]:
         parser.error(f"no section {', '.join(unknown)}: choose from {', '.join(SECTIONS)}")
-    if options.write and options.tiny:
-        parser.error("the figures of --tiny do not belong in the documents")
-    if options.write and (options.rows or options.only_large):
-        parser.error("--write replaces whole tables: leave out --rows and --only-large")
+    if options.write and (options.tiny or options.device == "cpu"):
+        parser.error("the figures of --tiny and --device cpu do not belong in the documents")
+    if options.write and (options.rows or options.only or options.only_large):
+        parser.error("--write replaces whole tables: leave out --rows, --only and --only-large")
     if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
         parser.error("needs root and /dev/fuse")
     if missing := [program for program in ("unshare", "ip", "tc") if not shutil.which(program)]:
@@ -181,10 +190,15 @@ def weed_program() -> str:
 
 
 def installed_servers() -> str:
+    if given := os.environ.get("SERVERS"):
+        return os.path.abspath(given)
     return subprocess.check_output([REPOSITORY / "tests/servers/install"], text=True).strip()
 
 
-def torch_python() -> str:
+def torch_python(section: str) -> str:
+    # A machine with a GPU need not have the libraries of the tests.
+    if section in GPU_SECTIONS and (given := os.environ.get("PYTHON")):
+        return os.path.abspath(shutil.which(given) or given)
     return subprocess.check_output([REPOSITORY / "torchfs-py/environment"], text=True).strip()
 
 
@@ -193,7 +207,7 @@ def loader_libraries(python: str) -> Path:
     pins = HERE / "loader-pins.txt"
     installed = CACHE / f"loaders-{hashlib.sha256(pins.read_bytes() + python.encode()).hexdigest()[:12]}"
     if not (installed / "complete").exists():
-        print(f"installing LitData and s3torchconnector into {installed}", file=sys.stderr)
+        print(f"installing the peers into {installed}", file=sys.stderr)
         install = [python, "-m", "pip", "install", "--quiet", "--root-user-action=ignore", "--no-deps", "--upgrade"]
         subprocess.run([*install, "--target", installed, "--requirement", pins], stdout=sys.stderr, timeout=900, check=True)
         (installed / "complete").touch()
@@ -220,10 +234,13 @@ def prepare(name: str, torchfs: str, is_tiny: bool) -> list[str]:
     if name in ("gateway", "imports"):
         return ["env", f"SERVERS={installed_servers()}", sys.executable, *program]
     if name in JOB_SECTIONS:
-        python, variables = torch_python(), ["OMP_NUM_THREADS=1"]
+        python, variables = torch_python(name), ["OMP_NUM_THREADS=1"]
         if name == "bucket_mounts":
             variables.append(f"SERVERS={installed_servers()}")
-        if name in ("loaders", "checkpoints", "lazy_imports", "text", "corpora"):
+        if name in GPU_SECTIONS:
+            # A library that looks for a GPU at its import must not keep the forked ranks from using it.
+            variables.append("PYTORCH_NVML_BASED_CUDA_CHECK=1")
+        if name in ("loaders", "checkpoints", "lazy_imports", "text", "corpora", *GPU_SECTIONS):
             variables += [f"SERVERS={installed_servers()}", f"PYTHONPATH={os.environ['PYTHONPATH']}:{loader_libraries(python)}"]
             if name == "loaders" and RUST_CACHES.keys() & (parse_flags().systems or DEFAULT_SYSTEMS):
                 variables.append(f"RUST_LOADER={rust_loader()}")
@@ -288,7 +305,7 @@ def main() -> None:
     command = shlex.join(["benches/run", *sys.argv[1:]])
     description = machine.describe(torchfs)
     print(f"Command: `{command}`\n\n{description}", flush=True)
-    if options.write:
+    if options.write and set(options.sections) - GPU_SECTIONS.keys():
         write_part(results, "machine", description)
     for name in options.sections:
         began = time.monotonic()

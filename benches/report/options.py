@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -28,7 +29,7 @@ SYSTEMS = {
 # The systems that benches/loader runs, and its word for their cache.
 RUST_CACHES = {"rust": "private", "rust-shared": "shared"}
 DEFAULT_SYSTEMS = ["torchfs", *RUST_CACHES, "window", "tls", "tar", "indexed-tar", "litdata", "webdataset", "local"]
-CEILING_ROWS = ("load", "save", "shards", "load-stream", "save-stream", "shards-stream", "load-18")
+CEILING_ROWS = ("shards", "shards-stream", "load-18")
 RANK_KINDS = ("files", "tar", "lines")
 RANK_FRONT_ENDS = ("url", "mount", "rust")
 NAMESPACE_STEPS = (
@@ -74,7 +75,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("sections that repeat their runs").add_argument
     add("--runs", type=positive, metavar="N", help="alternating runs of each system (default 5; fewer in long sections)")
     add("--json", type=Path, metavar="FILE", help="append the unrounded figures of each run, as one line of JSON")
-    add = parser.add_argument_group("loaders, prefetching, scattered and serial").add_argument
+    add = parser.add_argument_group("loaders, prefetching, scattered, serial and gpu_batches").add_argument
     add("--bytes", type=numbers, metavar="N,...", help="sizes of a sample (default 110000 and 12000, or one of them)")
     add("--samples", type=sample_count, metavar="N", help="per size (default 880 MB; `prefetching` 96 MB; `scattered` 40000)")
     add = parser.add_argument_group("loaders").add_argument
@@ -85,6 +86,10 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     add("--rows", type=some_of("row", CEILING_ROWS), metavar="NAME,...", help=f"some of {', '.join(CEILING_ROWS)}")
     add("--slowdown", type=positive, metavar="N", help="how many times slower an emulated core is (default 25 to 100, by row)")
     add("--longer", type=positive, default=1, metavar="N", help="transfer N times 512 MiB in the emulated pass")
+    add = parser.add_argument_group("gpu_weights, gpu_batches and gpu_training").add_argument
+    add("--device", choices=("cuda", "cpu"), default="cuda", help="cpu tries the benchmark without a GPU")
+    add("--gigabytes", type=positive, default=4, metavar="N", help="size of the model or the dataset (default 4)")
+    add("--only", type=re.compile, metavar="REGEX", help="only the rows whose first cells match, as in 'dcp.load: TorchFS'")
     add = parser.add_argument_group("mounts and gateway").add_argument
     add("--only-large", action="store_true", help="measure only the large file or object")
     add = parser.add_argument_group("text").add_argument

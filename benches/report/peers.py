@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import tarfile
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,6 @@ from torch.utils.data import DataLoader  # isort: skip
 import boto3
 import litdata
 import s3torchconnector
-import webdataset
 from harness import expect  # type: ignore[import-not-found,unused-ignore]
 from jobs import LOADER_OPTIONS, Samples, mark
 from minio_server import ENDPOINT, REGION, start_minio
@@ -73,18 +73,20 @@ def write_chunks(samples: Samples) -> None:
     chunks.merge()
 
 
-def litdata_loader(cache: str, samples: Samples) -> Any:
+def litdata_loader(cache: str, samples: Samples, bucket: str = BUCKET, options: dict[str, Any] = KEYED_LOADER_OPTIONS) -> Any:
     # LitData has no setting for a server without TLS.
     litdata.streaming.downloader._OBSTORE_CLIENT_OPTIONS["allow_http"] = True
     # With a cache of few chunks, its workers can wait for a free slot forever. Without slots, it still deletes what it has read.
     expect(hasattr(litdata.streaming.reader.PrepareChunksThread, "_slot_budget_enabled"), "this LitData has no slots")
     litdata.streaming.reader.PrepareChunksThread._slot_budget_enabled = lambda _: False
-    source = litdata.streaming.cache.Dir(cache, f"s3://{BUCKET}/{samples.sample_bytes}/chunks")
+    source = litdata.streaming.cache.Dir(cache, f"s3://{bucket}/{samples.sample_bytes}/chunks")
     dataset = litdata.StreamingDataset(source, shuffle=True, max_cache_size=samples.cache_bytes)
-    return litdata.StreamingDataLoader(dataset, **KEYED_LOADER_OPTIONS)
+    return litdata.StreamingDataLoader(dataset, **options)
 
 
 def webdataset_loader(_cache: str, samples: Samples) -> Any:
+    import webdataset
+
     names = sorted(os.listdir(samples.directory / "tars"))
     urls = [f"pipe:curl --silent --fail {ENDPOINT}/{BUCKET}/{samples.sample_bytes}/tars/{name}" for name in names]
     dataset = webdataset.WebDataset(urls, shardshuffle=len(urls)).shuffle(SHUFFLE_BUFFER_SAMPLES)
@@ -92,11 +94,15 @@ def webdataset_loader(_cache: str, samples: Samples) -> Any:
 
 
 def s3torchconnector_loader(_cache: str, samples: Samples) -> Any:
-    dataset = s3torchconnector.S3MapDataset.from_prefix(
-        f"s3://{BUCKET}/{samples.sample_bytes}/files/",
+    dataset = s3torchconnector_dataset(BUCKET, samples, lambda reader: mark(reader.read()))
+    return DataLoader(dataset, shuffle=True, **LOADER_OPTIONS)
+
+
+def s3torchconnector_dataset(bucket: str, samples: Samples, transform: Callable[[Any], object]) -> Any:
+    return s3torchconnector.S3MapDataset.from_prefix(
+        f"s3://{bucket}/{samples.sample_bytes}/files/",
         region=REGION,
         endpoint=ENDPOINT,
-        transform=lambda reader: mark(reader.read()),
+        transform=transform,
         s3client_config=s3torchconnector.S3ClientConfig(force_path_style=True),
     )
-    return DataLoader(dataset, shuffle=True, **LOADER_OPTIONS)
