@@ -68,8 +68,8 @@ def pytest_make_collect_report():
 
 
 def refuse_skip(report):
-    """With TORCHFS_REQUIRE_ALL=1, a test or module fails instead of being skipped."""
-    if report.skipped and os.environ.get("TORCHFS_REQUIRE_ALL") == "1":
+    """With TORCHFS_REQUIRE_ALL=1, a test or module fails instead of being skipped. Only a GPU may be missing."""
+    if report.skipped and os.environ.get("TORCHFS_REQUIRE_ALL") == "1" and "no GPU" not in str(report.longrepr):
         # pytest reports an expected failure as a skip, and would not count it with this attribute.
         reason = vars(report).pop("wasxfail") if hasattr(report, "wasxfail") else report.longrepr[2]
         report.outcome, report.longrepr = "failed", f"TORCHFS_REQUIRE_ALL=1 allows no skip: {reason}"

@@ -1,6 +1,5 @@
 """Checkpoints by URL: `torch.save`, Lightning, and `torch.distributed.checkpoint`."""
 
-import io
 import os
 import threading
 from contextlib import nullcontext
@@ -19,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from urls import counted, new_directory
 
-from torchfs._url_files import tensor_bytes
+from torchfs._url_files import pinned_memory
 from torchfs.checkpoint import CheckpointReader, CheckpointWriter, FsspecReader, FsspecWriter
 
 # PyTorch 2.9 warns about its own use of TypedStorage.
@@ -157,21 +156,13 @@ def test_tensors_of_any_layout_pass_one_reused_buffer_of_a_planner(url, monkeypa
         def commit_tensor(self, item, tensor):
             super().resolve_tensor(item).copy_(tensor)
 
-    monkeypatch.setattr(tensor_bytes, "_PART_BYTES", 100_000)
+    monkeypatch.setattr(pinned_memory, "BUFFER_BYTES", 100_000)
     saved = {"rows": ROWS, "negated": -ROWS, "transposed": ROWS.T, "half": ROWS.bfloat16()}
     dcp.save(saved, storage_writer=CheckpointWriter(url))
     for planner in (None, Staging()):
         state = {name: torch.zeros(tensor.size()) for name, tensor in saved.items()} | {"negated": torch.zeros(512, 1201).T}
         dcp.load(state, storage_reader=CheckpointReader(url), planner=planner)
         assert all(torch.equal(state[name], tensor.float()) for name, tensor in saved.items())
-
-
-@pytest.mark.parametrize("part", [ROWS[5:900, 100:200], ROWS.T[7:, ::300], ROWS[0].expand(3, 512), ROWS[:9].unfold(0, 3, 1)])
-def test_the_elements_between_those_of_a_part_are_skipped(part, monkeypatch):
-    monkeypatch.setattr(tensor_bytes, "_PART_BYTES", 1000)
-    stream, target = io.BytesIO(ROWS.flatten()[part.storage_offset() :].numpy().tobytes()), torch.zeros(part.size())
-    assert sum(map(stream.readinto, tensor_bytes.TensorBuffers().filling(target, part))) == tensor_bytes.span_bytes(part)
-    assert torch.equal(target, part)
 
 
 def test_a_load_outlasts_its_agent(agent, url):

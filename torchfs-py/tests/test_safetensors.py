@@ -10,7 +10,7 @@ import torch
 from urls import counted, new_directory
 
 from torchfs import safetensors as ours
-from torchfs._url_files import tensor_bytes
+from torchfs._url_files import pinned_memory
 from torchfs._url_files.safetensors_header import TYPES
 
 CUBE = torch.arange(7 * 50 * 30.0).reshape(7, 50, 30)
@@ -23,7 +23,7 @@ def fs(agent):
 
 @pytest.fixture
 def url(fs, monkeypatch):
-    monkeypatch.setattr(tensor_bytes, "_PART_BYTES", 4096)
+    monkeypatch.setattr(pinned_memory, "BUFFER_BYTES", 4096)
     return f"torchfs://{new_directory(fs)}/new/model.safetensors"
 
 

@@ -22,15 +22,26 @@ from functools import partial
 from typing import IO, Any
 
 import torch
-from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
+from torch.distributed.checkpoint import DefaultLoadPlanner, DefaultSavePlanner
+
+# The pickled metadata of each checkpoint names `_StorageInfo`, so it is a part of the format.
+from torch.distributed.checkpoint.filesystem import SerializationFormat, _StorageInfo
+from torch.distributed.checkpoint.planner import LoadItemType, ReadItem, WriteItemType
+from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from torchfs._client.handles import Span
 from torchfs._client.libraries import require_release
 from torchfs._client.mount_table import MountTable
+from torchfs._client.receiving import Buffer
 from torchfs._client.urls import as_url
+from torchfs._url_files import staged_states
 from torchfs._url_files.file_objects import ReadableFile
-from torchfs._url_files.tensor_bytes import TensorBuffers, is_plain, span_bytes
+from torchfs._url_files.pinned_memory import HostBuffers
+from torchfs._url_files.tensor_archive import write_archive
+from torchfs._url_files.tensor_bytes import is_plain, span_bytes
+from torchfs._url_files.tensor_filling import filling
+from torchfs._url_files.tensor_writer import TensorWriter
 from torchfs.filesystem import TorchFileSystem
 
 try:
@@ -66,6 +77,8 @@ class CheckpointWriter(FsspecWriter):
     A checkpoint at the same URL stays whole until the new one is complete: data files get new names, and one rename
     replaces the metadata. Of overlapping saves, the last to finish stays. The options are those of `FileSystemWriter`,
     and of the file system.
+
+    With `dcp.async_save`, it copies the tensors of a GPU into pinned memory, which later saves reuse.
     """
 
     def __init__(self, path: str | os.PathLike[str], **options: Any) -> None:
@@ -73,14 +86,29 @@ class CheckpointWriter(FsspecWriter):
         # The agent makes the files durable. With `sync_files`, PyTorch would sync all local disks.
         super().__init__(as_url(path) or path, **{**options, "sync_files": False})
         self.fs: Any = _AtomicFiles(self.fs.fs)
+        self._has_extensions = bool(options.get("_extensions"))
+
+    def stage(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """Copies the state for one background save. After that save, the next call empties the tensors of the copy."""
+        # Otherwise PyTorch's loop would wait for the GPU's stream in the background.
+        self.per_thread_copy_ahead = 0
+        stage_by_pytorch = super().stage
+        return staged_states.stage(state_dict, lambda value: stage_by_pytorch({"value": value})["value"])
 
     def write_data(self, plan: Any, planner: Any) -> Future:
         names = dataclasses.replace(plan.storage_data, prefix=f"{plan.storage_data.prefix}{uuid.uuid4().hex[:12]}_")
+        is_plain_format = self.serialization_format == SerializationFormat.TORCH_SAVE and not self._has_extensions
         with self._durable():
-            future = super().write_data(dataclasses.replace(plan, storage_data=names), planner)
+            if is_plain_format and self.single_file_per_rank and self.thread_count == 1:
+                future = Future()
+                future.set_result(self._write_file(f"{names.prefix}0.distcp", plan.items, planner))
+            else:
+                future = super().write_data(dataclasses.replace(plan, storage_data=names), planner)
         # PyTorch only prints the errors of its further threads.
         if len(future.value()) != len(plan.items):
             raise OSError(f"{self.path}: only {len(future.value())} of {len(plan.items)} items were written")
+        if isinstance(state := getattr(planner, "state_dict", None), dict):
+            staged_states.note_written(state.values())
         return future
 
     def finish(self, metadata: Any, results: Any) -> None:
@@ -107,6 +135,23 @@ class CheckpointWriter(FsspecWriter):
             with suppress(FileNotFoundError, NotImplementedError):
                 if name in replaced or (is_of_a_save and own and self._has_expired(path, min(own))):
                     self.fs.fs.rm_file(path)
+
+    def _write_file(self, name: str, items: list[Any], planner: Any) -> list[WriteResult]:
+        """PyTorch would copy, checksum and write in turn, and keep the copies of all tensors until the end."""
+        results = []
+        may_reuse_tensors = _overrides(planner, DefaultSavePlanner, ("resolve_data", "lookup_object", "transform_object"))
+        with self.fs.create_stream(self.fs.concat_path(self.path, name), "wb") as file, TensorWriter(file) as writer:
+            for item in items:
+                offset = writer.position
+                if item.type == WriteItemType.BYTE_IO:
+                    writer.write(planner.resolve_data(item).getvalue())
+                else:
+                    write_archive(writer, planner.resolve_data(item).detach())
+                if may_reuse_tensors:
+                    writer.flush()
+                length = writer.position - offset
+                results.append(WriteResult(item.index, length, _StorageInfo(name, offset, length)))
+        return results
 
     def _names(self) -> set[str]:
         return {posixpath.basename(path) for path in self.fs.ls(self.path)}
@@ -160,7 +205,8 @@ class CheckpointReader(FsspecReader):
     def read_data(self, plan: Any, planner: Any) -> Future:
         if not isinstance(self.fs.fs, TorchFileSystem):
             return super().read_data(plan, planner)
-        by_file, buffers = defaultdict(list), TensorBuffers()
+        by_file = defaultdict(list)
+        buffers = HostBuffers()
         for item in plan.items:
             by_file[self.storage_data[item.storage_index].relative_path].append(item)
         for name, items in by_file.items():
@@ -272,13 +318,21 @@ def _elements_offset(archive: Any) -> int | None:
     return starts.get("data/0") if is_native and "data/1" not in members else None
 
 
-def _filling(bare: _ItemRange, planner: Any, buffers: TensorBuffers) -> Iterator[memoryview]:
-    """As with PyTorch's reader, the planner gets each tensor back before it is asked for the next."""
+def _filling(bare: _ItemRange, planner: Any, buffers: HostBuffers) -> Iterator[Buffer]:
+    """As with PyTorch's reader, a planner with its own tensors gets each back before it is asked for the next."""
     target = planner.resolve_tensor(bare.item).detach()
     if target.size() != bare.part.size():
         raise ValueError(f"{bare.item.storage_index}: expected {target.size()}, found {bare.part.size()}")
-    yield from buffers.filling(target, bare.part)
-    planner.commit_tensor(bare.item, target)
+    yield from filling(target, bare.part, buffers)
+    # The default planner lends the tensors of the state, and does nothing when it gets them back.
+    if _overrides(planner, DefaultLoadPlanner, ("resolve_tensor", "commit_tensor")):
+        # A plain buffer waits for the deferred ones.
+        yield memoryview(b"")
+        planner.commit_tensor(bare.item, target)
+
+
+def _overrides(planner: Any, default: type, methods: tuple[str, ...]) -> bool:
+    return any(getattr(getattr(planner, name, None), "__func__", None) is not getattr(default, name) for name in methods)
 
 
 class _AtomicFiles(FileSystem):

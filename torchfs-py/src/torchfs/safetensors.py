@@ -21,7 +21,10 @@ from torchfs._client.urls import as_url, is_url, path_of, refuse_other_url, url_
 from torchfs._url_files import safetensors_header
 from torchfs._url_files.model_shards import ModelShards
 from torchfs._url_files.model_state import aliases_of, apply_tensors, has_hooks, separate_tensors
-from torchfs._url_files.tensor_bytes import TensorBuffers, span_bytes
+from torchfs._url_files.pinned_memory import HostBuffers
+from torchfs._url_files.tensor_bytes import span_bytes
+from torchfs._url_files.tensor_filling import filling
+from torchfs._url_files.tensor_writer import TensorWriter
 from torchfs.filesystem import TorchFileSystem
 
 __all__ = ["load", "load_file", "load_metadata", "load_model", "save", "save_file", "save_model"]
@@ -51,12 +54,12 @@ def save_file(
     if not isinstance(tensors, Mapping):
         raise TypeError(f"save_file takes a dict of tensors, not a {type(tensors).__name__}; save_model takes a model")
     header, ordered = safetensors_header.encode(tensors, metadata)
-    fs, buffers = TorchFileSystem(meta=meta), TensorBuffers()
+    fs = TorchFileSystem(meta=meta)
     fs._agent.check_room(path_of(filename), len(header) + sum(each.numel() * each.element_size() for each in ordered))
-    with fs._agent.durable(), fs.open(path_of(filename), "wb") as file:
-        file.write(header)
+    with fs._agent.durable(), fs.open(path_of(filename), "wb") as file, TensorWriter(file) as writer:
+        writer.write(header)
         for tensor in ordered:
-            file.writelines(buffers.of(tensor))
+            writer.write_tensor(tensor)
 
 
 def load_file(
@@ -159,7 +162,7 @@ def _load(url: str | os.PathLike[str], state: Mapping[str, Any], device: Any, me
 
         targets = separate_tensors(state, {name for header in headers for name in header})
         tensors = {}
-        buffers = TensorBuffers()
+        buffers = HostBuffers()
         for file, header in zip(files, headers):
             spans = []
             for name, (offset, stored) in header.items():
@@ -168,6 +171,6 @@ def _load(url: str | os.PathLike[str], state: Mapping[str, Any], device: Any, me
                     target = torch.empty(stored.size(), dtype=stored.dtype, device=device)
                 tensors[name] = target
                 if not target.is_meta:
-                    spans.append(Span(offset, span_bytes(stored), partial(buffers.filling, target, stored)))
+                    spans.append(Span(offset, span_bytes(stored), partial(filling, target, stored, buffers)))
             file.read_spans(spans)
     return tensors

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
-from torchfs._client import queues, url_reads
+from torchfs._client import queues, receiving, url_reads
 from torchfs._client.connection import AgentLostError, Connection, Header, little_endian, os_error, timeout_seconds
 from torchfs._client.job import fail_exit, process
 from torchfs._client.job_cluster import JobCluster, keep_cluster, kept_cluster
 from torchfs._client.listing import Listing, ListingText
 from torchfs._client.program import agent_variables, start_agent
+from torchfs._client.receiving import Buffer
 from torchfs._client.urls import url_of
 
 _Result = TypeVar("_Result")
@@ -329,10 +330,16 @@ class Agent:
         return results
 
     def read_into(
-        self, header: Header, payload: Sequence[Any], path: str, lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]
+        self, header: Header, payload: Sequence[Any], path: str, lengths: Sequence[int], into: Callable[[], Iterable[Buffer]]
     ) -> None:
         """One `read` of ranges that lie within a file. Each attempt calls `into`. Raises the first error."""
-        answer, _ = self._exchange(header, payload, lambda on: on.receive_into(lengths, into()), path, repeatable=True)
+
+        def receive(connection: Connection) -> Header:
+            if connection.begin_entries(lengths):
+                receiving.receive([connection], [sum(lengths)], into())
+            return connection.end_entries()
+
+        answer, _ = self._exchange(header, payload, receive, path, repeatable=True)
         if errors := _check(answer, path).get("errors"):
             raise os_error(errors[0], path)
 

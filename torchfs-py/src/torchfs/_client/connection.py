@@ -13,7 +13,7 @@ import struct
 import sys
 import weakref
 from array import array
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import Any
@@ -69,6 +69,11 @@ class Connection:
     def close(self) -> None:
         self._socket.close()
 
+    def interrupt(self) -> None:
+        """Ends the calls that wait in other threads, which `close` would not."""
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
     def has_ended(self) -> bool:
         """Whether one side has closed it. Another thread may be using it."""
         if self._socket.fileno() < 0:
@@ -114,13 +119,6 @@ class Connection:
         if is_sliced:
             return [data[start:end] for start, end in zip(starts, starts[1:])], self._header()
         return list(map(self._receive, lengths)), self._header()
-
-    def receive_into(self, lengths: Sequence[int], buffers: Iterable[memoryview]) -> Header:
-        """The answer to a `read` of entries with these lengths. Their bytes fill the buffers, one after the other."""
-        if self.begin_entries(lengths):
-            for buffer in buffers:
-                self.fill(buffer)
-        return self.end_entries()
 
     def begin_entries(self, lengths: Sequence[int]) -> bool:
         """Whether the bytes of these entries follow. Otherwise the header has an error."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from torchfs._client import striped_reads, url_reads
 from torchfs._client.agent import Agent, contents, errors_of, header_parts, range_columns
 from torchfs._client.connection import Header
+from torchfs._client.receiving import Buffer, Deferred
 from torchfs._client.urls import url_of
 from torchfs.notices import warn
 
@@ -33,7 +34,7 @@ class Span(NamedTuple):
 
     offset: int
     length: int
-    buffers: Callable[[], Iterable[memoryview]]
+    buffers: Callable[[], Iterable[Buffer]]
 
 
 class _Handle:
@@ -116,7 +117,7 @@ class OpenFile:
         if handle:
             handle.close()
 
-    def _read_striped(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> bool:
+    def _read_striped(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[Buffer]]) -> bool:
         """False leaves the read to a single request, which can also open the file again in a new agent."""
         handle = self._handle
         if handle is None or url_reads.log is not None:
@@ -124,7 +125,7 @@ class OpenFile:
         pieces = striped_reads.pieces_of(offsets, lengths) if handle.answer["streams"] > 1 else []
         return bool(pieces) and striped_reads.read(self.agent, self.path, handle.answer, pieces, into())
 
-    def _read_into(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[memoryview]]) -> None:
+    def _read_into(self, offsets: Sequence[int], lengths: Sequence[int], into: Callable[[], Iterable[Buffer]]) -> None:
         self._read(offsets, lengths, partial(self.agent.read_into, path=self.path, lengths=lengths, into=into))
 
     def _read(self, offsets: Sequence[int], lengths: Sequence[int], request: Callable[[Header, list[bytes]], _Result]) -> _Result:
@@ -145,10 +146,11 @@ class OpenFile:
             return attempt()
 
 
-def _buffers_of(spans: Sequence[Span], gaps: Sequence[int]) -> Iterator[memoryview]:
+def _buffers_of(spans: Sequence[Span], gaps: Sequence[int]) -> Iterator[Buffer]:
     skipped = memoryview(bytearray(_GAP_BYTES_MAX))
     for span, gap in zip(spans, gaps):
-        yield skipped[:gap]
+        if gap:
+            yield Deferred(skipped[:gap])
         yield from span.buffers()
 
 

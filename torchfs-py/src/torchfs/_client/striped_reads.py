@@ -1,14 +1,14 @@
-"""A large read over several sockets. The agent fills them in parallel, and the calling thread empties them in turn."""
+"""A large read over several sockets. The agent fills them in parallel, and they deliver its pieces in turn."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing
-from itertools import cycle
 from typing import NamedTuple
 
 from torchfs._client.agent import Agent, range_columns
-from torchfs._client.connection import AgentLostError, Connection, Header, os_error, timeout_seconds
+from torchfs._client.connection import AgentLostError, Header, os_error, timeout_seconds
+from torchfs._client.receiving import Buffer, receive
 from torchfs._client.urls import url_of
 
 # A full shard, which is also the unit that replicas share in the agent.
@@ -38,7 +38,7 @@ def pieces_of(offsets: Sequence[int], lengths: Sequence[int]) -> list[Piece]:
     return pieces if len(pieces) <= _PIECES_MAX else []
 
 
-def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffers: Iterable[memoryview]) -> bool:
+def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffers: Iterable[Buffer]) -> bool:
     """Fills the buffers. `opened` is the response to `open`. False if a connection fails, or a request is refused."""
     streams = opened["streams"]
     # The empty range keeps a lone piece out of the cache.
@@ -59,7 +59,7 @@ def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffe
                 connection.send(header, [columns], timeout_seconds())
             if not all(each.begin_entries([piece.length for piece in plan]) for each, plan in zip(connections, plans)):
                 return False
-            _fill_in_turn(connections, pieces, buffers)
+            receive(connections, (piece.length for piece in pieces), buffers)
             errors = [error for each in connections for error in each.end_entries().get("errors", ())]
     except AgentLostError:
         return False
@@ -70,17 +70,3 @@ def read(agent: Agent, path: str, opened: Header, pieces: Sequence[Piece], buffe
     if errors:
         raise os_error(errors[0], path)
     return True
-
-
-def _fill_in_turn(connections: Sequence[Connection], pieces: Sequence[Piece], buffers: Iterable[memoryview]) -> None:
-    turns = zip(cycle(connections), (piece.length for piece in pieces))
-    connection, left = next(turns)
-    for buffer in buffers:
-        filled = 0
-        while filled < len(buffer):
-            if not left:
-                connection, left = next(turns)
-            part = buffer[filled : filled + left]
-            connection.fill(part)
-            filled += len(part)
-            left -= len(part)
