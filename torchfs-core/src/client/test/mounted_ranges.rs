@@ -103,7 +103,7 @@ async fn the_order_of_a_job_that_reads_from_the_page_cache_follows_the_other_job
         rig.read(0, record).await;
     }
     let opens: Vec<u64> = rig.announced_epochs().iter().map(|row| row.stats.opens).collect();
-    assert!(matches!(opens[..], [250.., 250..]), "{opens:?}");
+    assert!(opens.len() == 2 && opens.iter().all(|&count| count >= 250), "{opens:?}");
 }
 
 #[tokio::test(start_paused = true)]
