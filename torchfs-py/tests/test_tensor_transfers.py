@@ -326,6 +326,14 @@ def test_a_save_leaves_the_tensors_of_the_program_alone(url):
     assert torch.equal(state["rows"], ROWS)
 
 
+def test_a_state_that_the_program_has_staged_can_be_saved_again(url):
+    writer = CheckpointWriter(f"{url}/first")
+    staged = writer.stage({"rows": ROWS})
+    dcp.save(staged, storage_writer=writer)
+    dcp.async_save(staged, storage_writer=CheckpointWriter(f"{url}/second")).result(DEADLINE_SECONDS)
+    assert torch.equal(staged["rows"], ROWS) and torch.equal(loaded(f"{url}/second", staged)["rows"], ROWS)
+
+
 def save_shards_twice(url):
     torch.distributed.init_process_group("gloo")
     rows = distribute_tensor(ROWS.clone(), init_device_mesh("cpu", (2,)), [Shard(0)], src_data_rank=None)

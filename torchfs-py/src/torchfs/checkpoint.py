@@ -22,7 +22,7 @@ from functools import partial
 from typing import IO, Any
 
 import torch
-from torch.distributed.checkpoint import DefaultLoadPlanner, DefaultSavePlanner
+from torch.distributed.checkpoint import DefaultLoadPlanner, DefaultSavePlanner, async_save
 
 # The pickled metadata of each checkpoint names `_StorageInfo`, so it is a part of the format.
 from torch.distributed.checkpoint.filesystem import SerializationFormat, _StorageInfo
@@ -89,11 +89,15 @@ class CheckpointWriter(FsspecWriter):
         self._has_extensions = bool(options.get("_extensions"))
 
     def stage(self, state_dict: dict[str, Any]) -> dict[str, Any]:
-        """Copies the state for one background save. After that save, the next call empties the tensors of the copy."""
+        """Copies the state to the host, and returns when the copy is complete."""
         # Otherwise PyTorch's loop would wait for the GPU's stream in the background.
         self.per_thread_copy_ahead = 0
         stage_by_pytorch = super().stage
-        return staged_states.stage(state_dict, lambda value: stage_by_pytorch({"value": value})["value"])
+        # Any other caller may use the copy again after a save.
+        is_for_one_save = sys._getframe(1).f_globals.get("__name__") == async_save.__module__
+        return staged_states.stage(
+            state_dict, lambda value: stage_by_pytorch({"value": value})["value"], is_for_one_save=is_for_one_save
+        )
 
     def write_data(self, plan: Any, planner: Any) -> Future:
         names = dataclasses.replace(plan.storage_data, prefix=f"{plan.storage_data.prefix}{uuid.uuid4().hex[:12]}_")

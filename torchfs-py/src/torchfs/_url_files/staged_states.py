@@ -21,8 +21,11 @@ _unwritten: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 _written: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
 
-def stage(state: dict[str, Any], stage_other: Callable[[Any], Any]) -> dict[str, Any]:
-    """Returns when the copy is complete. `stage_other` copies each value that is no container, plain tensor or DTensor of one."""
+def stage(state: dict[str, Any], stage_other: Callable[[Any], Any], *, is_for_one_save: bool) -> dict[str, Any]:
+    """Returns when the copy is complete. `stage_other` copies each value that is no container, plain tensor or DTensor of one.
+
+    The tensors of a copy for one save are emptied after that save.
+    """
     _free_written()
     streams: dict[torch.device, torch.cuda.Stream] = {}
 
@@ -35,7 +38,8 @@ def stage(state: dict[str, Any], stage_other: Callable[[Any], Any]) -> dict[str,
         to_host = partial(tensor.to, "cpu", copy=True, memory_format=torch.contiguous_format)
         # The result of a non-blocking copy is pinned.
         copy = pinned_if_possible(partial(to_host, non_blocking=True), to_host) if needs_pinning(tensor) else to_host()
-        _unwritten[id(copy)] = copy
+        if is_for_one_save:
+            _unwritten[id(copy)] = copy
         return copy
 
     # PyTorch's stager allocates on the default device.
