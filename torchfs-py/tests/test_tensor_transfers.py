@@ -334,6 +334,15 @@ def test_a_state_that_the_program_has_staged_can_be_saved_again(url):
     assert torch.equal(staged["rows"], ROWS) and torch.equal(loaded(f"{url}/second", staged)["rows"], ROWS)
 
 
+def test_a_forked_worker_inherits_no_copy_of_a_finished_save(url):
+    planner = dcp.DefaultSavePlanner()
+    dcp.async_save({"rows": ROWS}, storage_writer=CheckpointWriter(url), planner=planner).result(DEADLINE_SECONDS)
+    storage = weakref.ref(planner.state_dict["rows"].untyped_storage())
+    if not (child := os.fork()):
+        os._exit(storage() is not None)
+    assert os.waitpid(child, 0)[1] == 0
+
+
 def save_shards_twice(url):
     torch.distributed.init_process_group("gloo")
     rows = distribute_tensor(ROWS.clone(), init_device_mesh("cpu", (2,)), [Shard(0)], src_data_rank=None)

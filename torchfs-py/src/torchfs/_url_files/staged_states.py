@@ -5,6 +5,7 @@ A copy owns its memory until its save has written it. PyTorch's stagers would ov
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -64,6 +65,10 @@ def _free_written() -> None:
             if (copy := reference()) is not None:
                 _local(copy).set_()
                 _written.pop(id(copy), None)
+
+
+# A forked worker cannot use CUDA, so it would abort if its garbage collector freed pinned memory.
+os.register_at_fork(before=_free_written)
 
 
 def _copy_value(value: Any, copy_tensor: Callable[[torch.Tensor], torch.Tensor], stage_other: Callable[[Any], Any]) -> Any:
