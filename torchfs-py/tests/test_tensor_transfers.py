@@ -343,6 +343,12 @@ def test_a_forked_worker_inherits_no_copy_of_a_finished_save(url):
     assert os.waitpid(child, 0)[1] == 0
 
 
+def test_numbers_and_strings_are_staged_without_a_call_of_pytorch(url, monkeypatch):
+    monkeypatch.delattr(dcp.staging.BlockingAsyncStager, "stage")
+    state = {"values": [1, 2.5, True, None, "text", b"bytes"]}
+    assert CheckpointWriter(url).stage(state) == state
+
+
 def save_shards_twice(url):
     torch.distributed.init_process_group("gloo")
     rows = distribute_tensor(ROWS.clone(), init_device_mesh("cpu", (2,)), [Shard(0)], src_data_rank=None)

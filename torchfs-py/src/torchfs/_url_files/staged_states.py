@@ -23,7 +23,7 @@ _written: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
 
 
 def stage(state: dict[str, Any], stage_other: Callable[[Any], Any], *, is_for_one_save: bool) -> dict[str, Any]:
-    """Returns when the copy is complete. `stage_other` copies each value that is no container, plain tensor or DTensor of one.
+    """Returns when the copy is complete. `stage_other` copies objects, and tensors that are not plain.
 
     The tensors of a copy for one save are emptied after that save.
     """
@@ -72,6 +72,8 @@ os.register_at_fork(before=_free_written)
 
 
 def _copy_value(value: Any, copy_tensor: Callable[[torch.Tensor], torch.Tensor], stage_other: Callable[[Any], Any]) -> Any:
+    if isinstance(value, int | float | str | bytes | None):
+        return value
     if isinstance(value, dict):
         return {key: _copy_value(each, copy_tensor, stage_other) for key, each in value.items()}
     if isinstance(value, list | tuple):
