@@ -349,6 +349,25 @@ def test_numbers_and_strings_are_staged_without_a_call_of_pytorch(url, monkeypat
     assert CheckpointWriter(url).stage(state) == state
 
 
+def test_tensors_of_the_cpu_and_a_gpu_share_the_eight_buffers(monkeypatch):
+    monkeypatch.setattr(pinned_memory, "needs_pinning", lambda tensor: tensor.is_meta)
+
+    def allocate(*, pin_memory=False):
+        buffer = torch.tensor(pin_memory)
+        made.append(weakref.ref(buffer))
+        return buffer
+
+    made = []
+    monkeypatch.setattr(pinned_memory, "_allocate", allocate)
+    buffers = HostBuffers()
+    for tensor in (ROWS, ROWS.to("meta")) * 2:
+        taken = [buffers.take(tensor) for _ in range(8)]
+        assert all(is_pinned or not tensor.is_meta for is_pinned, _ in taken)
+        while taken:
+            taken.pop()[1]()
+    assert len(made) == 16 and sum(buffer() is not None for buffer in made) == 8
+
+
 def save_shards_twice(url):
     torch.distributed.init_process_group("gloo")
     rows = distribute_tensor(ROWS.clone(), init_device_mesh("cpu", (2,)), [Shard(0)], src_data_rank=None)

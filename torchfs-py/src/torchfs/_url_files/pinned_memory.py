@@ -35,19 +35,16 @@ class HostBuffers:
     """The buffers of one transfer, of `BUFFER_BYTES` each. It allocates only as many as are in use at a time."""
 
     def __init__(self) -> None:
-        self._free: dict[bool, list[torch.Tensor]] = {False: [], True: []}
+        # Each with whether it was allocated for a GPU.
+        self._free: list[tuple[torch.Tensor, bool]] = []
 
     def take(self, tensor: torch.Tensor) -> tuple[torch.Tensor, Callable[[], None]]:
-        """A buffer for copies to or from `tensor`, and the function that releases it."""
-        is_pinned = needs_pinning(tensor)
-        free = self._free[is_pinned]
-        if free:
-            buffer = free.pop()
-        elif is_pinned:
-            buffer = pinned_if_possible(lambda: _allocate(pin_memory=True), _allocate)
-        else:
-            buffer = _allocate()
-        return buffer, lambda: free.append(buffer)
+        """A buffer for copies to or from `tensor`, and the function that releases it. A pinned one replaces a pageable one."""
+        buffer, is_for_gpu = self._free.pop() if self._free else (None, False)
+        if buffer is None or (needs_pinning(tensor) and not is_for_gpu):
+            is_for_gpu = needs_pinning(tensor)
+            buffer = pinned_if_possible(lambda: _allocate(pin_memory=True), _allocate) if is_for_gpu else _allocate()
+        return buffer, lambda: self._free.append((buffer, is_for_gpu))
 
 
 def _allocate(*, pin_memory: bool = False) -> torch.Tensor:
