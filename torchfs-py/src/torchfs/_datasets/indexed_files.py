@@ -9,7 +9,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
-from itertools import chain, groupby
+from itertools import chain, groupby, pairwise
 
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, Entry, path_column, range_columns
 from torchfs._client.frozen import RemovedFileError as RemovedFileError
@@ -156,12 +156,13 @@ def read_indexed(
         results = _read_remote(agent, remote, versions, offsets, lengths)
     else:
         results = [b""] * len(files)
+        is_shuffled = any(one > following for one, following in pairwise(zip(map(str, files), offsets)))
         groups: dict[tuple[str, IndexedFile] | None, list[int]] = {}
         for at, file in enumerate(files):
             groups.setdefault(None if is_url(file) else (file, versions[at]), []).append(at)
         for local, places in groups.items():
             if local:
-                found = _read_local(*local, [(offsets[at], lengths[at]) for at in places])
+                found = _read_local(*local, [(offsets[at], lengths[at]) for at in places], is_shuffled=is_shuffled)
             else:
                 rows = [(path_of(files[at]), versions[at], offsets[at], lengths[at]) for at in places]
                 found = _read_remote(agent, *zip(*rows))
@@ -181,9 +182,14 @@ def explained(error: OSError, file: str) -> OSError:
     return error
 
 
-def _read_local(path: str, version: IndexedFile, ranges: Sequence[tuple[int, int]]) -> list[Content]:
+def _read_local(
+    path: str, version: IndexedFile, ranges: Sequence[tuple[int, int]], *, is_shuffled: bool = False
+) -> list[Content]:
     try:
         with open(path, "rb", buffering=0) as file:
+            if is_shuffled:
+                # Otherwise the kernel takes a record whose predecessor it has cached for a sequential read, and reads ahead.
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
             found: list[Content] = [_read_range(file.fileno(), at, min(length, version.size - at)) for at, length in ranges]
             # After the reads, because a write sets the time before it changes the bytes.
             if version.matches(file.fileno()):
