@@ -1,6 +1,6 @@
 //! [`CallerOrders`]: the order that each process or thread has read last.
 //!
-//! It is only a hint, so callers may share a slot. A wrong one costs one lookup.
+//! It is only a hint, so callers may share a slot. One that lacks the read costs one lookup.
 
 use crate::cache::caller;
 use crate::policy::OrderName;
@@ -32,6 +32,10 @@ impl CallerOrders {
 
     pub fn forget_latest(&self) {
         *self.slot().lock() = None;
+    }
+
+    pub fn forget_all(&self) {
+        self.slots.iter().for_each(|slot| *slot.lock() = None);
     }
 
     fn slot(&self) -> &Mutex<Option<OrderName>> {

@@ -75,7 +75,7 @@ const NAMES_MAX: usize = 1024;
 /// So many first entries show the kinds of files that a sample has.
 const TRIAL_ENTRIES: u64 = 16;
 
-/// An order takes at most this part of the memory, or as much as it has read. Further ranks may be about to announce
+/// An order's prefetch depth begins with this part of the memory, and grows as it reads. Further ranks may be about to announce
 /// theirs, and prefetched bytes cannot be taken back.
 const FIRST_MEMORY_PART: u64 = 4;
 
@@ -190,7 +190,7 @@ impl RecordOrders {
         let announced = order.announce(part, room, self.fetcher.buffers.tick());
         self.report_withdrawn(&name, &order);
         drop(order);
-        registry.drop_unused(self.fetcher.cache.as_ref());
+        self.note_changed(&mut registry);
         announced
     }
 
@@ -240,7 +240,15 @@ impl RecordOrders {
             order.backoff.clone().withdrawing(|| change(&mut order));
             self.report_withdrawn(name, &order);
             drop(order);
-            registry.drop_unused(self.fetcher.cache.as_ref());
+            self.note_changed(&mut registry);
+        }
+    }
+
+    fn note_changed(&self, registry: &mut OrderRegistry) {
+        registry.drop_unused(self.fetcher.cache.as_ref());
+        // A further order may have the same ranges as the latest one of a caller now.
+        if !registry.ranged_files.is_empty() {
+            self.callers.forget_all();
         }
     }
 

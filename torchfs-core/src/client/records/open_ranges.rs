@@ -75,7 +75,7 @@ impl RecordOrders {
                 self.search_in(&registry, name, &mut search);
             }
             self.take_nearest(&registry, &mut search);
-            if search.has_common_range() {
+            if search.concerns_several() {
                 self.callers.forget_latest();
             } else if let Some(taken) = search.taken.last() {
                 self.callers.set_latest(&taken.name);
@@ -131,11 +131,12 @@ impl<'a> RangeSearch<'a> {
         self.turn == ReadTurn::Due && self.records.iter().any(|(range, _)| has_all(range))
     }
 
-    /// Whether two orders have the same range.
-    fn has_common_range(&mut self) -> bool {
+    /// Whether two orders have the same range, or neighbours that are both in their turn.
+    fn concerns_several(&mut self) -> bool {
         self.overlapped.sort_unstable();
         self.overlapped.dedup();
         self.overlapped.array_windows().any(|[(one, _), (next, _)]| one == next)
+            || self.taken.array_windows().any(|[one, next]| one.name != next.name)
     }
 
     fn add_recent(&mut self, name: &'a OrderName, order: &FollowedOrder) {

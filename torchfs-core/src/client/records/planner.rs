@@ -12,6 +12,7 @@ use super::group_size::{GroupSize, ReadVolume};
 use super::neighbours::StoredSequence;
 use super::part::{OrderPart, RecordKey};
 use super::slots::{RecordSlots, SlotState};
+use crate::content::STORED_GAP_BYTES_MAX;
 use crate::error::Result;
 use crate::ids::FileKey;
 use crate::policy::follower::{FollowerRules, OrderFollower, PartHeader};
@@ -36,8 +37,10 @@ const SKIPPED_NEIGHBOURS_MAX: usize = 16;
 /// From so many records on, their runs are judged.
 const JUDGED_RECORDS: u64 = 256;
 
-/// Runs must add at least this part of their number. A single late neighbour keeps the memory of its whole group.
-const NEIGHBOURS_PART: u64 = 2;
+/// The neighbours that a run must take along on average. A single late one keeps the memory of its whole group, and with
+/// fewer, new pages cost more than the saved requests. A request to an origin costs more than one to a storage node.
+const STORED_NEIGHBOURS_MIN: f64 = 1.25;
+const ORIGIN_NEIGHBOURS_MIN: f64 = 0.5;
 
 /// The first pause of runs, in places. Each further one is twice as long, so it is about as long as the sparse
 /// places before it.
@@ -84,7 +87,8 @@ pub(super) struct RecordPlanner<T> {
 struct RunYield {
     /// The records that have begun a run.
     records: u64,
-    neighbours: u64,
+    /// How many more neighbours they have taken along than they must.
+    surplus: f64,
     /// Places before this one take no neighbours along.
     paused_end: u64,
     /// The length of that pause.
@@ -253,9 +257,10 @@ impl<T: Clone> RecordPlanner<T> {
         (is_due && index.ahead_bytes() + self.size.bytes <= self.size.share_bytes).then_some(self.size.bytes)
     }
 
-    /// Whether less is prefetched than `first_bytes`, or than its reader has taken.
+    /// Whether the next group begins within `first_bytes` of the reader, within what that has taken, or within its turns.
     pub fn is_within_earned(&self, first_bytes: u64) -> bool {
-        self.follower.index.ahead_bytes() < first_bytes.max(self.read.bytes)
+        let turns_bytes = self.distance_bytes(self.follower.position() + self.depth_turns());
+        self.distance_bytes(self.offered_end) < first_bytes.max(self.read.bytes).max(turns_bytes)
     }
 
     /// Offers the next records for fetching, with their runs. The first may exceed [`RecordPlanner::due_bytes`]. Their
@@ -290,10 +295,12 @@ impl<T: Clone> RecordPlanner<T> {
             let is_whole_file = || self.part_at(place).is_some_and(|(part, at)| part.entries.ranged_file(at).is_none());
             if coalesces && (len < LONE_FILE_BYTES_MIN || !is_whole_file()) {
                 let before = group.len();
-                self.add_run(place, &mut room, &mut group);
+                let gap = self.part_at(place).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
+                self.add_run(place, gap, &mut room, &mut group);
                 if place < judged_end {
                     self.runs.records += 1;
-                    self.runs.neighbours += (group.len() - before) as u64;
+                    let needed = if gap > STORED_GAP_BYTES_MAX { ORIGIN_NEIGHBOURS_MIN } else { STORED_NEIGHBOURS_MIN };
+                    self.runs.surplus += (group.len() - before) as f64 - needed;
                 }
             }
         }
@@ -303,8 +310,7 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// Pauses runs if they save few requests.
     fn judge_runs(&mut self) {
-        let RunYield { records, neighbours, .. } = self.runs;
-        if records >= JUDGED_RECORDS && neighbours < records / NEIGHBOURS_PART {
+        if self.runs.records >= JUDGED_RECORDS && self.runs.surplus < 0.0 {
             let paused_records = (2 * self.runs.paused_records).clamp(PAUSED_RECORDS_MIN, COALESCING_RECORDS);
             self.runs =
                 RunYield { paused_end: self.offered_end + paused_records, paused_records, ..RunYield::default() };
@@ -325,12 +331,11 @@ impl<T: Clone> RecordPlanner<T> {
         self.sequence.prepare(group.start, group.end);
     }
 
-    /// Adds the neighbours on both sides of a record, while there is room.
-    fn add_run(&mut self, first: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
+    /// Adds the neighbours on both sides of a record, with up to `gap` bytes between them, while there is room.
+    fn add_run(&mut self, first: u64, gap: u64, room: &mut u64, group: &mut Vec<(u64, RecordKey)>) {
         let slot = self.follower.index.slot(first);
         let site = slot.site;
         let mut run = site.at..site.at + u64::from(slot.key.len);
-        let gap = self.part_at(first).map_or(0, |(part, at)| part.entries.gap_bytes_max(at));
         let due = first + 1..self.fetch_end();
         let end_bytes = self.follower.index.bytes_before(self.follower.position()) + self.size.coalescing_bytes;
 
@@ -406,11 +411,16 @@ impl<T: Clone> RecordPlanner<T> {
 
     /// The place at which the prefetch depth ends, and its bytes.
     fn prefetch_depth(&self) -> (u64, u64) {
-        let turn_records = self.follower.parts().back().map_or(1, |last| last.entries.turn_records);
-        let turns = turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS);
+        let turns = self.depth_turns();
         let reader = self.follower.position();
         let depth_bytes = self.distance_bytes(reader + turns).max(self.size.depth_bytes);
         (self.fetch_end().min(reader + turns.max(self.size.depth_records)), depth_bytes.min(self.size.share_bytes))
+    }
+
+    /// The places that the prefetch depth has in any case.
+    fn depth_turns(&self) -> u64 {
+        let turn_records = self.follower.parts().back().map_or(1, |last| last.entries.turn_records);
+        turn_records.saturating_mul(PREFETCH_DEPTH_TURNS).min(COALESCING_RECORDS)
     }
 
     /// No place from this one on is fetched yet.

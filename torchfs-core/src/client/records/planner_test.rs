@@ -99,6 +99,19 @@ fn a_long_window_is_indexed_in_short_steps() {
 }
 
 #[test]
+fn the_first_depth_has_all_workers_and_follows_a_reader_that_skips() {
+    let mut planner = with_share(1 << 20);
+    planner.announce(OrderPart { turn_records: 2000, ..part(0, 100, (0..20_000).map(|at| at * 10_000)) }).unwrap();
+    for place in (0..2000).chain(3500..10_000) {
+        while planner.is_within_earned(1000) && planner.due_bytes().is_some() {
+            planner.next_group().into_iter().for_each(|(place, key)| planner.fetching(place, key.offset));
+        }
+        assert!(place > 0 || planner.content(1999).is_some());
+        assert!(planner.take(place).unwrap().1.is_some(), "{place}");
+    }
+}
+
+#[test]
 fn skipped_records_free_their_memory() {
     let mut planner = with_share(1000);
     planner.announce(epoch(0, 0..5000)).unwrap();
@@ -316,10 +329,10 @@ fn each_epoch_of_a_small_dataset_is_fetched_in_long_runs() {
     }
 }
 
-/// The most bytes of groups with unread records, while one of eight ranks reads its part of a full shuffle.
-fn group_bytes_max(share_bytes: u64) -> u64 {
+/// The most bytes of groups with unread records, while a rank reads its part of a full shuffle.
+fn group_bytes_max(records: u64, share_bytes: u64) -> u64 {
     const LEN: u32 = 12_000;
-    let mut offsets: Vec<u64> = (0..320_000).map(|number| number * u64::from(LEN)).collect();
+    let mut offsets: Vec<u64> = (0..records).map(|number| number * u64::from(LEN)).collect();
     offsets.shuffle(&mut StdRng::seed_from_u64(1));
     offsets.truncate(40_000);
     let mut planner = RecordPlanner::<Arc<()>>::default();
@@ -345,9 +358,11 @@ fn group_bytes_max(share_bytes: u64) -> u64 {
 
 #[test]
 fn a_larger_budget_takes_little_more_memory_for_an_order_with_few_neighbours() {
-    let small = group_bytes_max(PREFETCH_DEPTH_BYTES);
-    let large = group_bytes_max(2 << 30);
-    assert!(large <= 2 * small, "{large} against {small}");
+    for records in [128_000, 320_000] {
+        let small = group_bytes_max(records, PREFETCH_DEPTH_BYTES);
+        let large = group_bytes_max(records, 2 << 30);
+        assert!(large <= 2 * small, "{records} records: {large} against {small}");
+    }
 }
 
 /// The bytes that are fetched before the first read of 2,000 shuffled files, ten in each stripe.

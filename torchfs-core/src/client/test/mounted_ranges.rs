@@ -96,10 +96,11 @@ async fn a_range_costs_eight_ranks_the_lookups_of_one() {
 async fn the_order_of_a_job_that_reads_from_the_page_cache_follows_the_other_job() {
     let mut rig = MountRig::new(300, 4 << 20).await;
     let order = shuffled(300);
-    for job in 0..2 {
-        rig.announce(job, order.iter().copied()).await;
-    }
-    for &record in &order {
+    rig.announce(0, order.iter().copied()).await;
+    for (place, &record) in order.iter().enumerate() {
+        if place == 2 {
+            rig.announce(1, order.iter().copied()).await;
+        }
         rig.read(0, record).await;
     }
     let opens: Vec<u64> = rig.announced_epochs().iter().map(|row| row.stats.opens).collect();

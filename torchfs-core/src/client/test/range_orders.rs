@@ -293,6 +293,8 @@ async fn fetched_with_skipped_files(cached_files: u64, is_shared: bool, epochs: 
         rig.announce(epoch, &named).await;
         for &file in named.iter().skip(3).step_by(4) {
             rig.read(file, RangeAccess::Batch).await;
+            // The paused clock advances when all fetches have ended.
+            tokio::time::sleep(Duration::from_millis(1)).await;
             rig.client.inner.cache.as_ref().unwrap().settle().await;
         }
         fetched.push((rig.client.cache_stats().unwrap().storage_bytes - before) / u64::from(LEN));
@@ -300,13 +302,13 @@ async fn fetched_with_skipped_files(cached_files: u64, is_shared: bool, epochs: 
     fetched
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reader_whose_files_are_cached_pays_for_no_probes() {
     let fetched = fetched_with_skipped_files(160, false, 8).await;
     assert_eq!(fetched[3..], [0; 5], "{fetched:?} files");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skipped_files_leave_the_cache_to_those_that_are_read() {
     for is_shared in [false, true] {
         let fetched = fetched_with_skipped_files(110, is_shared, 3).await;
