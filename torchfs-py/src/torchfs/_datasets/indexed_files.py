@@ -9,6 +9,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
+from functools import lru_cache
 from itertools import chain, groupby, pairwise
 
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, Entry, path_column, range_columns
@@ -187,7 +188,7 @@ def _read_local(
 ) -> list[Content]:
     try:
         with open(path, "rb", buffering=0) as file:
-            if is_shuffled:
+            if is_shuffled and _is_on_mount(os.path.dirname(path)):
                 # Otherwise the kernel takes a record whose predecessor it has cached for a sequential read, and reads ahead.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
             found: list[Content] = [_read_range(file.fileno(), at, min(length, version.size - at)) for at, length in ranges]
@@ -197,6 +198,11 @@ def _read_local(
         return [OSError(errno.ESTALE, os.strerror(errno.ESTALE), path)] * len(ranges)
     except OSError as error:
         return [OSError(error.errno, error.strerror, path)] * len(ranges)
+
+
+@lru_cache(maxsize=4096)
+def _is_on_mount(directory: str) -> bool:
+    return find_mount(directory) is not None
 
 
 def _read_range(descriptor: int, offset: int, length: int) -> bytes:
