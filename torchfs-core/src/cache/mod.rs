@@ -67,7 +67,6 @@ mod entry_file;
 mod epoch_detector;
 mod epochs;
 mod fetched_part;
-mod index;
 mod index_file;
 mod inflight;
 mod instance_dir;
@@ -133,7 +132,7 @@ pub(crate) use writers::Writers;
 use crate::error::Result;
 use crate::ids::{ClusterId, FileKey};
 use crate::policy::prefetch::{FORESEEN_BYTES_MAX, Prefetch};
-use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine};
+use crate::policy::{DataFile, InsertCause, PinSet, ResidencyEngine, Resident};
 use async_trait::async_trait;
 use bytes::Bytes;
 use delayed_writes::DelayedWrites;
@@ -141,7 +140,6 @@ use descriptors::Descriptors;
 use disk::Disk;
 use entry::CacheEntry;
 use epochs::Epochs;
-use index::Index;
 use index_file::IndexRecord;
 use pace::Pace;
 use parking_lot::Mutex;
@@ -360,6 +358,23 @@ pub(crate) fn warn_user(message: &str) {
 /// How many units of [`UNWRITTEN_UNITS_MAX`] these bytes take.
 fn unwritten_units(bytes: usize) -> u32 {
     ((bytes as u64).div_ceil(CHUNK_BYTES) as u32).clamp(1, UNWRITTEN_UNITS_MAX as u32)
+}
+
+/// The files in the cache, and statistics on their readers.
+#[derive(Debug)]
+struct Index {
+    residency: ResidencyEngine<Arc<CacheEntry>>,
+    /// The entries that are held, by name, except small files that only a group holds.
+    open: FxHashMap<u64, Arc<CacheEntry>>,
+    epochs: Arc<SerialMutex<Epochs>>,
+    /// What the orders need that wait in memory, and have no timeline.
+    demand: Option<Arc<dyn DatasetDemand>>,
+    pace: Pace,
+    prefetched: PrefetchedFiles,
+    warmings: Warmings,
+    marks: Arc<DamageMarks>,
+    /// Prefetched files that were evicted before a reader opened them.
+    wasted_files: InstanceCounter,
 }
 
 impl Cache {
@@ -646,6 +661,79 @@ impl Shared {
     /// Frees space that [`Shared::reserve`] took.
     fn release(&self, key: FileKey, bytes: u64) {
         self.index().residency.remove_bytes(key, bytes);
+    }
+}
+
+impl Index {
+    fn add_found(&mut self, record: IndexRecord) {
+        let key = record.key();
+        let bytes = if let Some(entry) = self.entry(key) {
+            entry.add_found(record.chunks)
+        } else {
+            let entry = Arc::new(CacheEntry::found(record));
+            let bytes = entry.stored_bytes();
+            self.residency.insert(entry.file(), InsertCause::Read, entry);
+            self.residency.pin_found(key);
+            bytes
+        };
+        self.residency.add_bytes(key, bytes);
+    }
+
+    /// The entry of a file, unless it has another length.
+    fn entry_of(&self, file: DataFile) -> Option<&Arc<CacheEntry>> {
+        self.residency.get(file.key).map(|resident| &resident.content).filter(|entry| entry.len == file.bytes)
+    }
+
+    fn entry(&self, key: FileKey) -> Option<Arc<CacheEntry>> {
+        self.residency.get(key).map(|resident| resident.content.clone())
+    }
+
+    /// Whether this entry is in the cache. The same file may have been added again with another entry.
+    fn has(&self, entry: &Arc<CacheEntry>) -> bool {
+        self.residency.get(entry.key).is_some_and(|resident| Arc::ptr_eq(&resident.content, entry))
+    }
+
+    fn hold(&mut self, entry: &Arc<CacheEntry>) {
+        if self.has(entry) {
+            self.residency.hold(entry.key);
+            self.open.entry(entry.name).or_insert_with(|| entry.clone());
+        }
+    }
+
+    /// Returns whether no reader has the file open any more.
+    fn release(&mut self, entry: &Arc<CacheEntry>) -> bool {
+        let is_closed = !self.has(entry) || self.residency.release(entry.key) == 0;
+        if is_closed {
+            self.open.remove(&entry.name);
+        }
+        is_closed
+    }
+
+    /// Removes an entry that is not open and of which nothing was cached.
+    fn forget_empty(&mut self, entry: &Arc<CacheEntry>) {
+        if self.has(entry) {
+            let removed = self.residency.remove_empty(entry.key);
+            self.evicted(removed);
+        }
+    }
+
+    fn make_room(&mut self, bytes: u64) -> Vec<Arc<CacheEntry>> {
+        let evicted = self.residency.make_room(bytes);
+        self.evicted(evicted)
+    }
+
+    /// Counts evicted files, and returns their entries.
+    fn evicted(&mut self, files: impl IntoIterator<Item = Resident<Arc<CacheEntry>>>) -> Vec<Arc<CacheEntry>> {
+        let mut entries = Vec::new();
+        for file in files {
+            if file.is_unread() {
+                self.wasted_files.add(1);
+                self.epochs.lock().wasted();
+            }
+            self.prefetched.remove(file.content.key);
+            entries.push(file.content);
+        }
+        entries
     }
 }
 
