@@ -51,6 +51,7 @@ SPEED = [
     ("_reads/table_request", "warning"),
     ("reads", "error.warning"),
     ("notices", "an order is not announced"),
+    ("_url_files/pinned_memory", "copies between the GPU and the host are slower"),
 ]
 HOUSEKEEPING = [
     ("_client/handles", "buffered appends are not committed yet"),
