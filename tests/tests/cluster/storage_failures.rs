@@ -173,10 +173,17 @@ fn regression_08_damage_on_disk_is_read_around_and_reported() {
         shard.read_exact_at(&mut byte, middle).expect("reads");
         shard.write_all_at(&[byte[0] ^ 0x10], middle).expect("writes");
     }
-    assert_same_tree(&source, &get(&cluster, "/data", "copy"));
-    wait_until("the damage is in status", || {
-        let status = cluster.status();
-        status["bad_shards"].as_u64() > Some(0) && status["degraded_stripes"].as_u64() > Some(0)
+    assert_read_around_and_reported(&cluster, &source);
+}
+
+/// Repair ends the damage within seconds of its report, so the status is polled while the files are read.
+fn assert_read_around_and_reported(cluster: &Cluster, source: &std::path::Path) {
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_same_tree(source, &get(cluster, "/data", "copy")));
+        wait_until("the damage is in status", || {
+            let status = cluster.status();
+            status["bad_shards"].as_u64() > Some(0) && status["degraded_stripes"].as_u64() > Some(0)
+        });
     });
 }
 
@@ -189,8 +196,7 @@ fn a_deleted_shard_file_is_read_around_and_reported() {
     let files = cluster.shard_files(5);
     assert!(!files.is_empty(), "the node holds shards");
     files.iter().for_each(|path| fs::remove_file(path).expect("deletes"));
-    assert_same_tree(&source, &get(&cluster, "/data", "copy"));
-    wait_until("the loss is in status", || cluster.status()["bad_shards"].as_u64() > Some(0));
+    assert_read_around_and_reported(&cluster, &source);
 }
 
 /// Regression: reads returned uninitialised memory.
