@@ -9,7 +9,7 @@ import struct
 import zlib
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
-from functools import lru_cache
+from functools import cache
 from itertools import chain, groupby, pairwise
 
 from torchfs._client.agent import FROZEN_VERSION, Agent, Content, Entry, path_column, range_columns
@@ -200,8 +200,9 @@ def _read_local(
         return [OSError(error.errno, error.strerror, path)] * len(ranges)
 
 
-@lru_cache(maxsize=4096)
+@cache
 def _is_on_mount(directory: str) -> bool:
+    """A shuffle visits all directories of an index, so a smaller cache would miss for most records."""
     return find_mount(directory) is not None
 
 
